@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeSet, VecDeque},
+    iter::Peekable,
     time::{Duration, Instant},
 };
 
@@ -13,7 +14,9 @@ use tidelog_protocol::batch::{
 use tidelog_types::{BATCH_HEADER_LEN, BatchHeader, Entry, batch_header::BATCH_OVERHEAD_LEN};
 
 /// The number of records that are decoded at a time. A batch may have millions.
-const DECODED_RECORDS_MAX: usize = 1024;
+pub(super) const DECODED_RECORDS_MAX: usize = 1024;
+/// The same in a merge, where thousands of partitions hold their next records.
+const PEEKED_RECORDS_MAX: usize = 16;
 /// The default limit on the decompressed size of one batch.
 pub(super) const DECOMPRESSED_BYTES_MAX: usize = 1 << 30;
 /// How long fetches below the log end may return nothing before the remaining offsets are assumed
@@ -32,6 +35,10 @@ pub struct PartitionBuffer {
     /// The next offset to return. A fetched batch may begin with earlier records, which are
     /// skipped.
     next: i64,
+    /// The offset from which less than half of the fetched records remain.
+    refill_from: i64,
+    /// The end offset that the broker has reported last.
+    pub(super) log_end: i64,
     batches: VecDeque<(Entry, Option<TransactionMark>)>,
     /// The mark of the batch that was opened last.
     pub(super) mark: Option<TransactionMark>,
@@ -70,7 +77,7 @@ pub(super) struct Marking {
     pub lists_aborted: bool,
 }
 
-type UndecodedRecords = Box<dyn Iterator<Item = Result<KeyedRecord, RecordsError>>>;
+type UndecodedRecords = Peekable<Box<dyn Iterator<Item = Result<KeyedRecord, RecordsError>>>>;
 
 /// An aborted transaction: its producer id and its first offset.
 pub type Aborted = (i64, i64);
@@ -94,6 +101,8 @@ impl PartitionBuffer {
             position: start,
             end,
             next: start,
+            refill_from: start,
+            log_end,
             batches: VecDeque::new(),
             mark: None,
             needs_aborted_list: false,
@@ -116,6 +125,15 @@ impl PartitionBuffer {
     /// Returns whether all fetched records have been consumed.
     pub fn is_empty(&self) -> bool {
         self.batches.is_empty() && self.open_batch.is_none() && self.records.is_empty()
+    }
+
+    /// Returns whether a fetch should include this partition. One that will soon be empty counts
+    /// too, or each partition of a merge would need a fetch of its own.
+    pub(super) fn wants_records(&self) -> bool {
+        match self.is_empty() {
+            true => !self.is_done(),
+            false => !self.is_at_end && !self.is_failed && self.next >= self.refill_from,
+        }
     }
 
     /// Returns the offset to resume from. Records that were fetched but not popped count as unread.
@@ -206,19 +224,21 @@ impl PartitionBuffer {
         }
         self.needs_aborted_list &= marking.is_some_and(|it| self.position < it.last_stable_offset);
         self.is_at_end = self.position >= self.end.unwrap_or(log_end);
+        self.refill_from = self.next.midpoint(self.position);
+        self.log_end = log_end;
         Ok(())
     }
 
     /// Returns the next record, if it has been fetched.
     pub fn peek(&mut self) -> Result<Option<&KeyedRecord>, DecodeError> {
         while self.records.is_empty() && !self.is_empty() {
-            self.decode_some()?;
+            self.decode_some(PEEKED_RECORDS_MAX)?;
         }
         Ok(self.records.front())
     }
 
     /// Decodes the next records, unless some are waiting. It opens one batch at most.
-    pub(super) fn decode_some(&mut self) -> Result<(), DecodeError> {
+    pub(super) fn decode_some(&mut self, records_max: usize) -> Result<(), DecodeError> {
         if !self.records.is_empty() {
             return Ok(());
         }
@@ -230,10 +250,11 @@ impl PartitionBuffer {
             let offset = batch.batch_header().base_offset.0;
             let opened = Records::open(&batch, self.decompressed_bytes_max);
             let records = opened.map_err(|source| self.stop_at(offset, source))?;
-            self.open_batch = Some((offset, Box::new(records.keyed())));
+            let records: Box<dyn Iterator<Item = _>> = Box::new(records.keyed());
+            self.open_batch = Some((offset, records.peekable()));
         }
         let Some((base_offset, mut rest)) = self.open_batch.take() else { return Ok(()) };
-        while self.records.len() < DECODED_RECORDS_MAX {
+        while self.records.len() < records_max {
             let Some(record) = rest.next() else { return Ok(()) };
             let record = record.map_err(|source| self.stop_at(base_offset, source))?;
             let offset = record.info.offset.0;
@@ -241,7 +262,9 @@ impl PartitionBuffer {
                 self.records.push_back(record);
             }
         }
-        self.open_batch = Some((base_offset, rest));
+        if rest.peek().is_some() {
+            self.open_batch = Some((base_offset, rest));
+        }
         Ok(())
     }
 
@@ -257,6 +280,14 @@ impl PartitionBuffer {
         let record = self.records.pop_front()?;
         self.next = record.info.offset.0 + 1;
         Some(record)
+    }
+
+    /// Removes and returns all decoded records.
+    pub(super) fn pop_decoded(&mut self) -> Vec<KeyedRecord> {
+        if let Some(last) = self.records.back() {
+            self.next = last.info.offset.0 + 1;
+        }
+        std::mem::take(&mut self.records).into()
     }
 }
 
@@ -358,6 +389,22 @@ mod tests {
         assert_eq!(values(&mut log), [(13, "d".to_owned())]);
         assert!(log.is_done());
         assert_eq!(log.resume_offset(), 14);
+    }
+
+    #[test]
+    fn a_partition_joins_a_fetch_once_half_of_its_records_are_read() {
+        let mut log = PartitionBuffer::new(0, 0, Some(5), 5);
+        log.apply_fetch(plain(0, &["a", "b", "c", "d"]).into(), &[], 5).expect("a good batch");
+        let mut wants = Vec::new();
+        for _ in 0..3 {
+            wants.push(log.wants_records());
+            log.peek().expect("a good batch");
+            log.pop();
+        }
+        assert_eq!(wants, [false, false, true]);
+        log.apply_fetch(plain(4, &["e"]).into(), &[], 5).expect("a good batch");
+        assert_eq!(values(&mut log), [(3, "d".to_owned()), (4, "e".to_owned())]);
+        assert!(!log.wants_records());
     }
 
     #[test]

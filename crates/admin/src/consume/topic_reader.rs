@@ -1,7 +1,8 @@
 //! Fetches all partitions of a topic and merges their records in timestamp order.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet, BinaryHeap},
     time::{Duration, Instant},
 };
 
@@ -15,7 +16,9 @@ use tidelog_protocol::batch::record_iterator::KeyedRecord;
 use tidelog_types::{ErrorCode, Uuid};
 use tokio::task::JoinSet;
 
-use super::partition_buffer::{DECOMPRESSED_BYTES_MAX, Marking, PartitionBuffer, TransactionMark};
+use super::partition_buffer::{
+    DECODED_RECORDS_MAX, DECOMPRESSED_BYTES_MAX, Marking, PartitionBuffer, TransactionMark,
+};
 use crate::{
     command_error::{Exit, Failure, STORAGE_ERROR_TEXT, explain},
     connection_errors::{STORAGE_ERROR_TIMEOUT, no_leader},
@@ -68,15 +71,24 @@ pub struct Reader {
     busy: BTreeSet<BrokerId>,
     /// The retry deadline, set when fetches begin to fail.
     retry_deadline: Option<Retries>,
-    /// The partition of the last returned record, and the timestamp up to which it can be read
-    /// before another partition has an earlier record.
-    run: Option<(i32, i64)>,
+    /// The order of the partitions, while each one with more data has a record buffered.
+    merge: Option<Merge>,
+    /// The partition of the last chunk, at which the search for the next one begins.
+    chunk_partition: i32,
     /// Partitions that became unreadable, in order of discovery.
     pub failed: Vec<FailedPartition>,
     /// Messages that the caller should take and show.
     pub notes: Vec<String>,
     /// The size of all batches fetched so far.
     pub fetched_bytes: u64,
+}
+
+/// The partitions that have a record buffered.
+struct Merge {
+    /// The partition of the last returned record.
+    current: i32,
+    /// The other partitions, each after the timestamp of its next record.
+    others: BinaryHeap<Reverse<(i64, i32)>>,
 }
 
 /// The offset at which a partition became unreadable, and the reason.
@@ -93,6 +105,8 @@ pub struct Chunk {
     pub partition: i32,
     pub records: Vec<KeyedRecord>,
     pub mark: Option<TransactionMark>,
+    /// The partition's end offset at the time of the fetch.
+    pub log_end: i64,
 }
 
 struct CompletedFetch {
@@ -123,7 +137,8 @@ impl Reader {
             fetches: JoinSet::new(),
             busy: BTreeSet::new(),
             retry_deadline: None,
-            run: None,
+            merge: None,
+            chunk_partition: 0,
             failed: Vec::new(),
             notes: Vec::new(),
             fetched_bytes: 0,
@@ -144,14 +159,21 @@ impl Reader {
     /// Returns the next record in timestamp order, once every partition with more data has a record
     /// buffered. On a tie, the partition that was read last wins.
     pub fn next_record(&mut self) -> Option<(i32, KeyedRecord)> {
-        let continues_run = match self.run {
-            Some((partition, until)) => self.peek(partition).is_some_and(|time| time <= until),
-            None => false,
-        };
-        if !continues_run {
-            self.run = self.earliest_partition();
+        let mut merge = self.merge.take().or_else(|| self.start_merge())?;
+        match self.peek(merge.current) {
+            Some(time) => {
+                if let Some(mut earliest) = merge.others.peek_mut()
+                    && let Reverse((other_time, other)) = *earliest
+                    && other_time < time
+                {
+                    *earliest = Reverse((time, merge.current));
+                    merge.current = other;
+                }
+            }
+            None if self.may_have_more(merge.current) => return None,
+            None => Reverse((_, merge.current)) = merge.others.pop()?,
         }
-        let (partition, _) = self.run?;
+        let partition = self.merge.insert(merge).current;
         let record = self.logs.get_mut(&partition).and_then(PartitionBuffer::pop);
         record.map(|record| (partition, record))
     }
@@ -159,24 +181,31 @@ impl Reader {
     /// Returns some fetched records of one partition, or `None` if a fetch is needed. It doesn't
     /// merge the partitions, so the reader's memory doesn't grow with their number.
     pub fn next_chunk(&mut self) -> Option<Chunk> {
-        let (&partition, log) = self.logs.iter_mut().find(|(_, log)| !log.is_empty())?;
-        let decoded = log.decode_some();
-        let (records, mark) = (std::iter::from_fn(|| log.pop()).collect(), log.mark);
+        let last = self.chunk_partition;
+        let mut logs = self.logs.range(last..).chain(self.logs.range(..last));
+        let (&partition, _) = logs.find(|(_, log)| !log.is_empty())?;
+        self.chunk_partition = partition;
+        let log = self.logs.get_mut(&partition)?;
+        let decoded = log.decode_some(DECODED_RECORDS_MAX);
+        let records = log.pop_decoded();
+        let chunk = Chunk { partition, records, mark: log.mark, log_end: log.log_end };
         if let Err(error) = decoded {
             self.fail_partition(partition, error.to_string());
         }
-        Some(Chunk { partition, records, mark })
+        Some(chunk)
     }
 
     /// Starts to read a further partition, or a finished one again.
     pub fn add(&mut self, mut log: PartitionBuffer) {
         log.decompressed_bytes_max = self.limits.decompressed_bytes_max;
         self.logs.insert(log.partition, log);
+        self.merge = None;
     }
 
     /// Stops reading a partition whose further records the caller doesn't need.
     pub fn remove(&mut self, partition: i32) {
         self.logs.remove(&partition);
+        self.merge = None;
     }
 
     /// Returns the offset of the next record in each partition that is not finished.
@@ -192,22 +221,23 @@ impl Reader {
         self.logs.values().all(|log| log.is_at_end)
     }
 
-    /// Returns the partition with the earliest record, and the earliest timestamp among the other
-    /// partitions.
-    fn earliest_partition(&mut self) -> Option<(i32, i64)> {
-        let last = self.run.map(|(partition, _)| partition);
-        let partitions: Vec<i32> = self.logs.keys().copied().collect();
-        let mut heads = Vec::with_capacity(partitions.len());
-        for partition in partitions {
+    /// Orders the partitions by their next record. Returns `None` if a fetch is needed first.
+    fn start_merge(&mut self) -> Option<Merge> {
+        let mut others = BinaryHeap::new();
+        for partition in Vec::from_iter(self.logs.keys().copied()) {
             match self.peek(partition) {
-                Some(time) => heads.push((time, Some(partition) != last, partition)),
-                None if self.logs[&partition].is_at_end || self.logs[&partition].is_failed => {}
-                None => return None,
+                Some(time) => others.push(Reverse((time, partition))),
+                None if self.may_have_more(partition) => return None,
+                None => {}
             }
         }
-        heads.sort_unstable();
-        let until = heads.get(1).map_or(i64::MAX, |(time, _, _)| *time);
-        heads.first().map(|(_, _, partition)| (*partition, until))
+        let Reverse((_, current)) = others.pop()?;
+        Some(Merge { current, others })
+    }
+
+    fn may_have_more(&self, partition: i32) -> bool {
+        let log = &self.logs[&partition];
+        !log.is_at_end && !log.is_failed
     }
 
     /// Returns the timestamp of a partition's next record.
@@ -269,7 +299,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Sends fetches for partitions with an empty buffer, and waits for one response.
+    /// Sends fetches for the partitions that need records, and waits for one response.
     pub async fn fetch(&mut self) -> Result<(), Failure> {
         self.send_fetches().await?;
         if let Some(joined) = self.fetches.join_next().await {
@@ -314,14 +344,24 @@ impl Reader {
 
     async fn send_fetches(&mut self) -> Result<(), Failure> {
         let mut wanted: BTreeMap<BrokerId, Vec<(i32, i64)>> = BTreeMap::new();
-        for log in self.logs.values().filter(|log| log.is_empty() && !log.is_done()) {
-            let Some(leader) = self.cluster.leader(&self.topic, log.partition) else {
-                let failure = no_leader(&self.topic, &[log.partition]);
-                return self.backoff_and_refresh(failure).await;
-            };
-            wanted.entry(leader).or_default().push((log.partition, log.position));
+        // Only a leader of a partition without records gets a fetch.
+        let mut needed = BTreeSet::new();
+        for log in self.logs.values().filter(|log| log.wants_records()) {
+            match self.cluster.leader(&self.topic, log.partition) {
+                Some(leader) => {
+                    wanted.entry(leader).or_default().push((log.partition, log.position));
+                    if log.is_empty() {
+                        needed.insert(leader);
+                    }
+                }
+                None if log.is_empty() => {
+                    let failure = self.missing_leader(log.partition);
+                    return self.backoff_and_refresh(failure).await;
+                }
+                None => {}
+            }
         }
-        wanted.retain(|leader, _| !self.busy.contains(leader));
+        wanted.retain(|leader, _| needed.contains(leader) && !self.busy.contains(leader));
         for (leader, mut positions) in wanted {
             let client = match self.cluster.broker(leader).await {
                 Ok(client) => client,
@@ -357,13 +397,20 @@ impl Reader {
         Ok(())
     }
 
+    fn missing_leader(&self, partition: i32) -> Failure {
+        if self.cluster.is_deleted(&self.topic, partition) {
+            return Failure::new(Exit::NotFound, format!("topic {} was deleted", self.topic));
+        }
+        no_leader(&self.topic, &[partition])
+    }
+
     async fn handle_response(
         &mut self,
         leader: BrokerId,
         isolation: Isolation,
         response: FetchResponse,
     ) -> Result<(), Failure> {
-        self.run = None;
+        self.merge = None;
         if response.error_code != 0 {
             let failure =
                 Failure::from_code(response.error_code, "the broker rejected a fetch", None);
@@ -383,6 +430,13 @@ impl Reader {
         self.last_served.extend(last_served.map(|partition| (leader, partition)));
         let mut retriable = None;
         for partition in &mut partitions {
+            // A partition may have failed while the fetch was in flight.
+            let log = self.logs.get(&partition.partition_index);
+            let Some(log) = log.filter(|log| !log.is_failed) else { continue };
+            // Its buffered records come before the error, which a later fetch gets again.
+            if !log.is_empty() && partition.error_code != 0 {
+                continue;
+            }
             match partition.error_code {
                 // A throttled fetch is empty even if there are records.
                 0 if response.throttle_time_ms > 0

@@ -6,10 +6,11 @@ pub mod request_sender;
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use serde_json::Value;
+use bytes::Bytes;
 use tidelog_client::Cluster;
 use tidelog_types::Compression;
 
+pub use self::report::Produced;
 use self::{partitioner::Partitioner, request_sender::Writer};
 use crate::{command_error::Failure, offset_lookup::select_partitions};
 
@@ -21,9 +22,9 @@ pub struct NewRecord {
     /// The number of further input lines that the record spans.
     pub further_lines: u64,
     /// The key, or `None` for null.
-    pub key: Option<Vec<u8>>,
+    pub key: Option<Bytes>,
     /// The value, or `None` for null.
-    pub value: Option<Vec<u8>>,
+    pub value: Option<Bytes>,
     /// The name and the value of each header.
     pub headers: Vec<(String, Option<Vec<u8>>)>,
     /// The original timestamp, if the record is copied from another topic.
@@ -34,18 +35,18 @@ pub struct NewRecord {
     pub source_topic: Option<String>,
 }
 
-/// Writes one record to an existing topic, and returns the report as JSON.
+/// Writes one record to an existing topic.
 pub(crate) async fn one(
     mut cluster: Cluster,
     topic: &str,
     partition: Option<i32>,
     record: NewRecord,
-) -> Result<Value, Failure> {
+) -> Result<Produced, Failure> {
     cluster.find_topics(&[topic.to_owned()]).await?;
     let mut partitioner = partitioner_for(&mut cluster, topic, partition).await?;
     let mut writer = Writer::new(cluster, topic.to_owned(), Compression::None).await?;
     match writer.write(partitioner.assign(vec![record], now_ms())).await {
-        Ok(()) => Ok(report::to_json(topic, &writer.written)),
+        Ok(()) => Ok(Produced::new(topic, &writer.written)),
         Err(write) if write.in_doubt.is_empty() => Err(write.failure),
         Err(write) => {
             Err(write.failure.tip("the record may have been written: check before you retry"))

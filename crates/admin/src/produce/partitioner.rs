@@ -11,8 +11,8 @@ use super::NewRecord;
 
 /// The batch size limit before compression. It fits a broker's default limit, with space for the
 /// header. A larger record gets its own batch.
-const BATCH_BYTES: usize = 1_000_000;
-/// The bytes of keyless records sent to one partition before switching to the next.
+pub(super) const BATCH_BYTES: usize = 1_000_000;
+/// The least bytes of keyless records sent to one partition before switching to the next.
 const STICKY_BYTES: usize = 1 << 20;
 
 /// Records for one partition that are written together or not at all.
@@ -84,14 +84,14 @@ impl Partitioner {
     /// Groups records into batches by partition. Keyless records all go to one partition, which
     /// changes only after the clock has advanced, so that reading by timestamp preserves their
     /// order.
-    pub fn assign(&mut self, records: Vec<NewRecord>, now_ms: i64) -> Queues {
+    pub fn assign(&mut self, records: impl IntoIterator<Item = NewRecord>, now_ms: i64) -> Queues {
         if self.sticky_bytes >= STICKY_BYTES && now_ms > self.last_assign_ms {
             (self.sticky_index, self.sticky_bytes) =
                 ((self.sticky_index + 1) % self.reachable.len(), 0);
         }
         self.last_assign_ms = now_ms;
-        let mut queues = Queues::new();
-        let mut filled: BTreeMap<i32, usize> = BTreeMap::new();
+        // Each partition's batches, and the bytes of its last one. Partitions count from 0.
+        let mut filled = vec![(VecDeque::<Batch>::new(), 0); self.partitions.len()];
         for mut record in records {
             record.timestamp_ms.get_or_insert(now_ms);
             let bytes = bytes_max(&record);
@@ -103,8 +103,7 @@ impl Partitioner {
                     self.reachable[self.sticky_index]
                 }
             };
-            let (queue, filled) = (queues.entry(partition).or_default(), filled.entry(partition));
-            let filled = filled.or_default();
+            let (queue, filled) = &mut filled[partition as usize];
             match queue.back_mut() {
                 Some(batch) if *filled + bytes <= BATCH_BYTES => batch.records.push(record),
                 _ => {
@@ -114,7 +113,8 @@ impl Partitioner {
             }
             *filled += bytes;
         }
-        queues
+        let queues = (0..).zip(filled).map(|(partition, (queue, _))| (partition, queue));
+        queues.filter(|(_, queue)| !queue.is_empty()).collect()
     }
 }
 
@@ -128,27 +128,27 @@ impl Batch {
         let time = |record: &NewRecord| record.timestamp_ms.unwrap_or_default();
         let batch = BatchBuilder::new(self.records.first().map_or(0, time)).compressed(compression);
         let mut batch = batch.producer(id, epoch, sequence);
+        batch.reserve(self.bytes_max());
+        let mut headers = Vec::new();
         for record in &self.records {
-            let headers: Vec<(&str, Option<&[u8]>)> = record
-                .headers
-                .iter()
-                .map(|(name, value)| (name.as_str(), value.as_deref()))
-                .collect();
+            headers.clear();
+            headers.extend(record.headers.iter().map(|(name, value)| (&**name, value.as_deref())));
             let (key, value) = (record.key.as_deref(), record.value.as_deref());
             batch.push_with_headers(time(record), key, value, &headers);
         }
         batch.build()
     }
 
-    /// Splits the batch in half, after a broker rejected it as too large. Returns `None` for a
-    /// single record.
-    pub fn split(mut self) -> Option<[Batch; 2]> {
+    /// Returns an upper bound on the size of the records before compression.
+    pub fn bytes_max(&self) -> usize {
+        self.records.iter().map(bytes_max).sum()
+    }
+
+    /// Splits off the second half, after a broker rejected the batch as too large. Returns `None`
+    /// for a single record.
+    pub fn split(&mut self) -> Option<Batch> {
         let half = self.records.len() / 2;
-        if half == 0 {
-            return None;
-        }
-        let second = Batch { records: self.records.split_off(half), is_in_doubt: false };
-        Some([self, second])
+        (half > 0).then(|| Batch { records: self.records.split_off(half), is_in_doubt: false })
     }
 
     pub fn lines(&self) -> impl Iterator<Item = u64> {
@@ -172,8 +172,8 @@ mod tests {
     use super::*;
 
     fn record(line: u64, key: Option<&str>, bytes: usize) -> NewRecord {
-        let key = key.map(|key| key.as_bytes().to_vec());
-        NewRecord { line, key, value: Some(vec![b'x'; bytes]), ..NewRecord::default() }
+        let key = key.map(|key| Bytes::copy_from_slice(key.as_bytes()));
+        NewRecord { line, key, value: Some(vec![b'x'; bytes].into()), ..NewRecord::default() }
     }
 
     fn lines(queues: &Queues) -> Vec<(i32, Vec<Vec<u64>>)> {
@@ -223,7 +223,7 @@ mod tests {
     fn a_batch_exceeds_the_size_limit_only_for_a_single_large_record() {
         let half = BATCH_BYTES / 2 - 100;
         let sizes = [half, half, 1000, 2 * BATCH_BYTES, 1];
-        let records = (1..).zip(sizes).map(|(line, bytes)| record(line, None, bytes)).collect();
+        let records = (1..).zip(sizes).map(|(line, bytes)| record(line, None, bytes));
         let assigned = lines(&Partitioner::new(vec![0], vec![0], None, 0).assign(records, 0));
         assert_eq!(assigned, [(0, vec![vec![1, 2], vec![3], vec![4], vec![5]])]);
     }
@@ -231,10 +231,10 @@ mod tests {
     #[test]
     fn split_keeps_the_order_and_fails_for_a_single_record() {
         let records = (1..=3).map(|line| record(line, None, 1)).collect();
-        let halves = Batch { records, is_in_doubt: false }.split().expect("three records");
-        let lines = halves.clone().map(|half| half.lines().collect::<Vec<_>>());
+        let mut first = Batch { records, is_in_doubt: false };
+        let second = first.split().expect("three records");
+        let lines = [&first, &second].map(|half| half.lines().collect::<Vec<_>>());
         assert_eq!(lines, [vec![1], vec![2, 3]]);
-        let [single, _] = halves;
-        assert_eq!(single.split(), None);
+        assert_eq!(first.split(), None);
     }
 }

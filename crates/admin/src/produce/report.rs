@@ -2,13 +2,43 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use super::partitioner::{Batch, Queues};
 use crate::command_error::Failure;
 
 /// The maximum number of line ranges listed in a message.
 const RANGES_MAX: usize = 20;
+
+/// What `produce` has written.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Produced {
+    pub topic: String,
+    pub records: u64,
+    pub partitions: Vec<ProducedPartition>,
+}
+
+/// What `produce` has written to one partition, as in [`Written`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+pub struct ProducedPartition {
+    pub partition: i32,
+    pub records: u64,
+    pub first_offset: Option<i64>,
+    pub last_offset: Option<i64>,
+}
+
+impl Produced {
+    pub fn new(topic: &str, written: &BTreeMap<i32, Written>) -> Produced {
+        let partitions = written.iter().map(|(partition, written)| ProducedPartition {
+            partition: *partition,
+            records: written.records,
+            first_offset: written.offsets.map(|(first, _)| first),
+            last_offset: written.offsets.map(|(_, last)| last),
+        });
+        let records = written.values().map(|written| written.records).sum();
+        Produced { topic: topic.to_owned(), records, partitions: partitions.collect() }
+    }
+}
 
 /// The count and offsets of the records written to one partition.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -124,20 +154,6 @@ fn ranges(lines: &[u64]) -> String {
         shown.push(format!("and {more} more ranges up to {}", lines[lines.len() - 1]));
     }
     shown.join(", ")
-}
-
-pub fn to_json(topic: &str, written: &BTreeMap<i32, Written>) -> Value {
-    let records: u64 = written.values().map(|written| written.records).sum();
-    let partition = |(partition, written): (&i32, &Written)| {
-        json!({
-            "partition": partition,
-            "records": written.records,
-            "first_offset": written.offsets.map(|(first, _)| first),
-            "last_offset": written.offsets.map(|(_, last)| last),
-        })
-    };
-    let partitions: Vec<Value> = written.iter().map(partition).collect();
-    json!({ "topic": topic, "records": records, "partitions": partitions })
 }
 
 #[cfg(test)]

@@ -1,32 +1,45 @@
 //! Sends produce requests with retries, and tracks which input lines were written.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::{Duration, Instant},
+};
 
+use bytes::Bytes;
 use kafka_protocol::messages::{
-    BrokerId, InitProducerIdRequest, ProduceResponse, produce_response::PartitionProduceResponse,
+    BrokerId, DescribeConfigsRequest, InitProducerIdRequest, ProduceResponse,
+    produce_response::PartitionProduceResponse,
 };
 use tidelog_client::{
-    ClientError, Cluster, Retries, is_retriable_code,
+    Client, ClientError, Cluster, Retries, is_retriable_code,
     request_builders::{
-        INIT_PRODUCER_ID_VERSION, PRODUCE_VERSION, init_producer_id, produce, topic_name,
+        DESCRIBE_CONFIGS_VERSION, INIT_PRODUCER_ID_VERSION, PRODUCE_VERSION, TOPIC_RESOURCE,
+        config_resource, init_producer_id, produce_batches, topic_name,
     },
 };
 use tidelog_types::{
-    Compression, ErrorCode, ProducerEpoch, ProducerId, transaction_messages::ProducerIdAndEpoch,
+    BATCH_HEADER_LEN, Compression, ErrorCode, ProducerEpoch, ProducerId, acl::AclOperation,
+    transaction_messages::ProducerIdAndEpoch,
 };
-use tokio::task::JoinSet;
+use tokio::task::{JoinHandle, yield_now};
 
 use super::{
-    partitioner::{Batch, Queues},
+    partitioner::{BATCH_BYTES, Batch, Queues},
     report::{IncompleteWrite, Written},
 };
 use crate::{
     command_error::{Exit, Failure},
     connection_errors::no_leader,
+    rights::Rights,
 };
 
 /// `acks=all`: wait for every in-sync replica.
 const ACKS_ALL: i16 = -1;
+/// The batches of one partition that may be in flight. A broker recognises a retry of so many.
+const IN_FLIGHT_MAX: usize = 5;
+/// After a slower attempt, further requests could time out while they wait for the first.
+const FAST_ATTEMPT_MAX: Duration = Duration::from_secs(1);
+const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
 
 /// An idempotent producer for one topic. The producer id lets brokers deduplicate retries.
 pub struct Writer {
@@ -36,7 +49,44 @@ pub struct Writer {
     identity: ProducerIdAndEpoch,
     /// The next sequence number of each partition.
     sequences: BTreeMap<i32, i32>,
+    /// Whether the last attempt was fast, and had no error and no throttling. Otherwise each leader
+    /// gets one request at a time.
+    is_pipelining: bool,
+    /// Whether the topic has rejected a batch of the usual size, as it will reject the next ones.
+    has_split: bool,
+    /// A size that the topic has allowed for a batch, or `usize::MAX` if its limit can't be read.
+    allowed_bytes: usize,
     pub written: BTreeMap<i32, Written>,
+}
+
+/// A Produce request that has at most one batch for each partition.
+#[derive(Default)]
+struct PlannedRequest {
+    batches: Vec<PlannedBatch>,
+    bytes_max: usize,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct PlannedBatch {
+    partition: i32,
+    /// The number of the partition's batches that precede it in the queue.
+    position: usize,
+}
+
+struct InFlightRequest {
+    leader: BrokerId,
+    client: Client,
+    batches: Vec<PlannedBatch>,
+    response: JoinHandle<Result<ProduceResponse, ClientError>>,
+}
+
+/// The outcomes of an attempt, by partition and by the batch's position in its queue.
+type Outcomes = BTreeMap<i32, BTreeMap<usize, ProduceOutcome>>;
+
+/// Why a partition's batches remain after an attempt.
+enum Obstacle {
+    Retriable(Failure),
+    Fatal(Failure),
 }
 
 /// The outcome of one attempt to produce a batch.
@@ -59,8 +109,17 @@ impl Writer {
         compression: Compression,
     ) -> Result<Writer, Failure> {
         let identity = identity(&cluster).await?;
-        let (sequences, written) = (BTreeMap::new(), BTreeMap::new());
-        Ok(Writer { cluster, topic, compression, identity, sequences, written })
+        Ok(Writer {
+            cluster,
+            topic,
+            compression,
+            identity,
+            sequences: BTreeMap::new(),
+            is_pipelining: false,
+            has_split: false,
+            allowed_bytes: BATCH_BYTES + BATCH_HEADER_LEN,
+            written: BTreeMap::new(),
+        })
     }
 
     /// Returns whether a broker has closed its connection and has not been reconnected yet.
@@ -77,7 +136,7 @@ impl Writer {
         }
     }
 
-    /// Writes all queued batches, one batch at a time per partition.
+    /// Writes all queued batches, each partition's in their order.
     ///
     /// # Errors
     /// Reports the lines that were not written or are in doubt. No later lines were sent.
@@ -85,46 +144,18 @@ impl Writer {
         let mut deadline = self.cluster.retry.start();
         while !queues.is_empty() {
             let (mut retriable, mut fatal) = (None, None);
-            for (partition, outcome) in self.attempt(&queues).await {
+            for (partition, outcomes) in self.attempt(&queues).await {
                 let queue = queues
                     .get_mut(&partition)
                     .expect("a partition with a produce result must have a queue");
-                let mut batch = queue.pop_front().expect("a sent batch must still be queued");
-                let failure = match outcome {
-                    ProduceOutcome::Written(base_offset) => {
-                        self.record_written(partition, base_offset, &batch);
-                        deadline = self.cluster.retry.start();
-                        continue;
-                    }
-                    ProduceOutcome::TooLarge(failure) => match batch.clone().split() {
-                        Some(halves) => {
-                            halves.into_iter().rev().for_each(|half| queue.push_front(half));
-                            continue;
-                        }
-                        None => {
-                            fatal = Some(failure.with_lines(&batch));
-                            None
-                        }
-                    },
-                    ProduceOutcome::Rejected(failure) => {
-                        fatal = Some(failure.with_lines(&batch));
-                        None
-                    }
-                    ProduceOutcome::Retriable(failure) => Some(failure),
-                    ProduceOutcome::InDoubt(failure) => {
-                        batch.is_in_doubt = true;
-                        // Without a producer id, a retry could write the batch twice.
-                        match self.identity == ProducerIdAndEpoch::NONE {
-                            true => {
-                                fatal = Some(failure);
-                                None
-                            }
-                            false => Some(failure),
-                        }
-                    }
-                };
-                queue.push_front(batch);
-                retriable = failure.or(retriable);
+                if let Some(ProduceOutcome::Written(_)) = outcomes.get(&0) {
+                    deadline = self.cluster.retry.start();
+                }
+                match self.apply_outcomes(partition, queue, outcomes) {
+                    Some(Obstacle::Retriable(failure)) => retriable = Some(failure),
+                    Some(Obstacle::Fatal(failure)) => fatal = Some(failure),
+                    None => {}
+                }
             }
             queues.retain(|_, queue| !queue.is_empty());
             if let Some(failure) = fatal {
@@ -139,88 +170,237 @@ impl Writer {
         Ok(())
     }
 
-    /// Sends the first batch of each partition and waits for all responses.
-    async fn attempt(&mut self, queues: &Queues) -> Vec<(i32, ProduceOutcome)> {
-        let (mut sending, mut outcomes) = (JoinSet::new(), Vec::new());
-        for (&partition, queue) in queues {
-            let Some(leader) = self.cluster.leader(&self.topic, partition) else {
-                let failure = no_leader(&self.topic, &[partition]);
-                outcomes.push((partition, ProduceOutcome::Retriable(failure)));
-                continue;
-            };
-            let client = match self.cluster.broker(leader).await {
+    /// Removes the written batches from the front of a partition's queue.
+    fn apply_outcomes(
+        &mut self,
+        partition: i32,
+        queue: &mut VecDeque<Batch>,
+        outcomes: BTreeMap<usize, ProduceOutcome>,
+    ) -> Option<Obstacle> {
+        // A batch behind a failed one is sent again, with the same sequence number.
+        for (position, outcome) in &outcomes {
+            if let ProduceOutcome::Written(_) | ProduceOutcome::InDoubt(_) = outcome {
+                queue[*position].is_in_doubt = true;
+            }
+        }
+        for outcome in outcomes.into_values() {
+            let batch = queue.front_mut().expect("a sent batch must still be queued");
+            match outcome {
+                ProduceOutcome::Written(base_offset) => {
+                    self.record_written(partition, base_offset, batch);
+                    queue.pop_front();
+                }
+                ProduceOutcome::TooLarge(failure) => {
+                    let Some(second) = batch.split() else {
+                        return Some(Obstacle::Fatal(failure.with_lines(batch)));
+                    };
+                    queue.insert(1, second);
+                    self.has_split = true;
+                    return None;
+                }
+                ProduceOutcome::Rejected(failure) => {
+                    return Some(Obstacle::Fatal(failure.with_lines(batch)));
+                }
+                ProduceOutcome::Retriable(failure) => return Some(Obstacle::Retriable(failure)),
+                // Without a producer id, a retry could write the batch twice.
+                ProduceOutcome::InDoubt(failure) if !self.is_idempotent() => {
+                    return Some(Obstacle::Fatal(failure));
+                }
+                ProduceOutcome::InDoubt(failure) if batch.bytes_max() > BATCH_BYTES => {
+                    return Some(Obstacle::Retriable(failure.detail(
+                        "the record may be too large: a broker closes the connection if a request \
+                         exceeds its socket.request.max.bytes",
+                    )));
+                }
+                ProduceOutcome::InDoubt(failure) => return Some(Obstacle::Retriable(failure)),
+            }
+        }
+        None
+    }
+
+    /// Sends the first batches of each partition, and waits for all responses.
+    async fn attempt(&mut self, queues: &Queues) -> Outcomes {
+        let began = Instant::now();
+        let mut outcomes = Outcomes::new();
+        let mut in_flight = Vec::new();
+        for (leader, partitions) in self.by_leader(queues) {
+            let client = match self.connect(leader, partitions[0]).await {
                 Ok(client) => client,
-                Err(refusal) if refusal.is_refusal() => {
-                    outcomes.push((partition, ProduceOutcome::Rejected(refusal.into())));
-                    continue;
-                }
-                Err(failure) => {
-                    outcomes.push((partition, ProduceOutcome::Retriable(failure.into())));
+                Err(outcome) => {
+                    outcomes.entry(partitions[0]).or_default().insert(0, outcome);
                     continue;
                 }
             };
-            let sequence = self.sequences.get(&partition).copied().unwrap_or(0);
-            let sequence = if self.identity == ProducerIdAndEpoch::NONE { -1 } else { sequence };
-            let batch = queue.front().expect("a partition's batch queue must not be empty");
-            let batch = batch.encode(self.compression, self.identity, sequence);
-            let (topic, timeout_ms) = (topic_name(&self.topic), self.cluster.config.timeout_ms());
-            let request = produce(topic, partition, batch, ACKS_ALL, timeout_ms);
-            sending.spawn(async move {
-                let response = client.call(&request, PRODUCE_VERSION).await;
-                let throttle =
-                    |response: &ProduceResponse| client.throttle(response.throttle_time_ms);
-                (partition, leader, response.inspect(throttle))
-            });
+            let leader = leader.expect("a client must be connected to a leader");
+            let mut requests = plan_requests(queues, &partitions, |it| self.in_flight_max(it));
+            requests.truncate(if self.is_pipelining { usize::MAX } else { 1 });
+            for PlannedRequest { batches, .. } in requests {
+                let encoded = Vec::from_iter(batches.iter().map(|it| self.encode(queues, *it)));
+                // A batch that may be too large has a request of its own.
+                if let Err(failure) = self.check_size(encoded[0].1.len()).await {
+                    let PlannedBatch { partition, position } = batches[0];
+                    let outcome = ProduceOutcome::TooLarge(failure);
+                    outcomes.entry(partition).or_default().insert(position, outcome);
+                    break;
+                }
+                let response = self.send(client.clone(), encoded);
+                in_flight.push(InFlightRequest {
+                    leader,
+                    client: client.clone(),
+                    batches,
+                    response,
+                });
+                // On this single thread, the request is sent before the next one is encoded.
+                yield_now().await;
+            }
         }
-        while let Some(joined) = sending.join_next().await {
-            let (partition, leader, response) = joined.expect("the request task must not panic");
-            let outcome = self.classify_response(partition, leader, response);
-            outcomes.push((partition, outcome));
+        let mut is_throttled = false;
+        for InFlightRequest { leader, client, batches, response } in in_flight {
+            let response = response.await.expect("the request task must not panic");
+            // Any earlier, the delay could change the order of this attempt's requests.
+            let throttle_time_ms = response.as_ref().map_or(0, |it| it.throttle_time_ms);
+            client.throttle(throttle_time_ms);
+            is_throttled |= throttle_time_ms > 0;
+            let classified = self.classify_response(leader, &batches, &response);
+            for (PlannedBatch { partition, position }, outcome) in
+                batches.into_iter().zip(classified)
+            {
+                outcomes.entry(partition).or_default().insert(position, outcome);
+            }
         }
+        let mut all = outcomes.values().flat_map(BTreeMap::values);
+        self.is_pipelining = all.all(|outcome| matches!(outcome, ProduceOutcome::Written(_)))
+            && !is_throttled
+            && began.elapsed() < FAST_ATTEMPT_MAX;
         outcomes
     }
 
+    fn by_leader(&self, queues: &Queues) -> BTreeMap<Option<BrokerId>, Vec<i32>> {
+        let mut by_leader = BTreeMap::<_, Vec<i32>>::new();
+        for partition in queues.keys() {
+            by_leader
+                .entry(self.cluster.leader(&self.topic, *partition))
+                .or_default()
+                .push(*partition);
+        }
+        by_leader
+    }
+
+    async fn connect(
+        &mut self,
+        leader: Option<BrokerId>,
+        partition: i32,
+    ) -> Result<Client, ProduceOutcome> {
+        let Some(leader) = leader else {
+            return Err(ProduceOutcome::Retriable(no_leader(&self.topic, &[partition])));
+        };
+        self.cluster.broker(leader).await.map_err(|error| match error.is_refusal() {
+            true => ProduceOutcome::Rejected(error.into()),
+            false => ProduceOutcome::Retriable(error.into()),
+        })
+    }
+
+    /// Only sequence numbers keep a batch from overtaking a rejected one, and Kafka accepts any
+    /// number in a producer's first batch.
+    fn in_flight_max(&self, partition: i32) -> usize {
+        let is_ordered = self.is_idempotent() && self.sequences.contains_key(&partition);
+        if is_ordered && !self.has_split { IN_FLIGHT_MAX } else { 1 }
+    }
+
+    fn is_idempotent(&self) -> bool {
+        self.identity != ProducerIdAndEpoch::NONE
+    }
+
+    fn encode(
+        &self,
+        queues: &Queues,
+        PlannedBatch { partition, position }: PlannedBatch,
+    ) -> (i32, Bytes) {
+        let queue = &queues[&partition];
+        let first = self.sequences.get(&partition).copied().unwrap_or(0);
+        let sequence = queue.range(..position).fold(first, sequence_after);
+        let sequence = if self.is_idempotent() { sequence } else { -1 };
+        (partition, queue[position].encode(self.compression, self.identity, sequence))
+    }
+
+    /// Fails if a batch exceeds the topic's limit. A broker would not say so for one that also
+    /// exceeds `socket.request.max.bytes`: it closes the connection.
+    async fn check_size(&mut self, bytes: usize) -> Result<(), Failure> {
+        if bytes > self.allowed_bytes {
+            self.allowed_bytes = self.max_message_bytes().await.unwrap_or(usize::MAX);
+        }
+        if bytes <= self.allowed_bytes {
+            return Ok(());
+        }
+        let (topic, limit) = (&self.topic, self.allowed_bytes);
+        let why = format!("it takes {bytes} bytes, and {MAX_MESSAGE_BYTES} of {topic} is {limit}");
+        let code = ErrorCode::MessageTooLarge.code();
+        Err(Failure::from_code(code, "the record is too large", Some(&why)))
+    }
+
+    async fn max_message_bytes(&self) -> Option<usize> {
+        // A refused request would be audited, and could raise an alert.
+        let rights = Rights::on_topic(&self.cluster, &self.topic).await.ok()?;
+        if !rights.allows(AclOperation::DescribeConfigs) {
+            return None;
+        }
+        let resource = config_resource(TOPIC_RESOURCE, &self.topic, Some(&[MAX_MESSAGE_BYTES]));
+        let request = DescribeConfigsRequest::default().with_resources(vec![resource]);
+        let response = self.cluster.send(&request, DESCRIBE_CONFIGS_VERSION).await.ok()?;
+        let mut configs = response.results.iter().flat_map(|result| &result.configs);
+        configs.find(|config| &*config.name == MAX_MESSAGE_BYTES)?.value.as_ref()?.parse().ok()
+    }
+
+    fn send(
+        &self,
+        client: Client,
+        batches: Vec<(i32, Bytes)>,
+    ) -> JoinHandle<Result<ProduceResponse, ClientError>> {
+        let timeout_ms = self.cluster.config.timeout_ms();
+        let request = produce_batches(topic_name(&self.topic), batches, ACKS_ALL, timeout_ms);
+        tokio::spawn(async move { client.call(&request, PRODUCE_VERSION).await })
+    }
+
+    /// Returns the outcome of each batch of a request.
     fn classify_response(
         &mut self,
-        partition: i32,
         leader: BrokerId,
-        response: Result<ProduceResponse, ClientError>,
-    ) -> ProduceOutcome {
+        batches: &[PlannedBatch],
+        response: &Result<ProduceResponse, ClientError>,
+    ) -> Vec<ProduceOutcome> {
         let response = match response {
             Ok(response) => response,
-            Err(error @ (ClientError::Disconnected(_) | ClientError::TimedOut(_))) => {
-                self.cluster.disconnect(leader);
-                return ProduceOutcome::InDoubt(
-                    self.cluster.request_failure(leader, &error).into(),
-                );
-            }
             Err(error) => {
-                return ProduceOutcome::Rejected(
-                    self.cluster.request_failure(leader, &error).into(),
-                );
+                let mut outcome: fn(Failure) -> ProduceOutcome = ProduceOutcome::Rejected;
+                if let ClientError::Disconnected(_) | ClientError::TimedOut(_) = error {
+                    self.cluster.disconnect(leader);
+                    outcome = ProduceOutcome::InDoubt;
+                }
+                let failure = || self.cluster.request_failure(leader, error).into();
+                return batches.iter().map(|_| outcome(failure())).collect();
             }
         };
-        let mut partitions = response.responses.iter().flat_map(|topic| &topic.partition_responses);
-        match partitions.next() {
+        let results = response.responses.iter().flat_map(|topic| &topic.partition_responses);
+        let results = BTreeMap::from_iter(results.map(|result| (result.index, result)));
+        let classify = |batch: &PlannedBatch| match results.get(&batch.partition) {
             Some(result) if result.error_code == ErrorCode::ThrottlingQuotaExceeded.code() => {
                 let seconds = response.throttle_time_ms / 1000 + 1;
                 let failure = Failure::new(Exit::Retriable, "you have exceeded your quota");
                 ProduceOutcome::Rejected(failure.tip(format!("try again in {seconds} s")))
             }
-            Some(result) => classify_partition(partition, result),
-            None => ProduceOutcome::Rejected(Failure::new(
-                Exit::Failed,
-                "the Produce response has no partition",
-            )),
-        }
+            Some(result) => classify_partition(batch.partition, result),
+            None => {
+                let why = format!("the Produce response lacks partition {}", batch.partition);
+                ProduceOutcome::Rejected(Failure::new(Exit::Failed, why))
+            }
+        };
+        batches.iter().map(classify).collect()
     }
 
     fn record_written(&mut self, partition: i32, base_offset: i64, batch: &Batch) {
-        let count = batch.records.len();
         let sequence = self.sequences.entry(partition).or_default();
-        // Sequence numbers wrap to 0 after `i32::MAX`.
-        *sequence = ((*sequence as i64 + count as i64) & i64::from(i32::MAX)) as i32;
-        self.written.entry(partition).or_default().add(base_offset, count as u64);
+        *sequence = sequence_after(*sequence, batch);
+        self.written.entry(partition).or_default().add(base_offset, batch.records.len() as u64);
     }
 
     async fn backoff_and_refresh(
@@ -236,6 +416,35 @@ impl Writer {
             Err(failure) => Err(failure),
         }
     }
+}
+
+/// Packs the first batches of one leader's partitions into requests of about one batch's limit. A
+/// partition's batches are in successive requests.
+fn plan_requests(
+    queues: &Queues,
+    partitions: &[i32],
+    in_flight_max: impl Fn(i32) -> usize,
+) -> Vec<PlannedRequest> {
+    let mut requests = Vec::<PlannedRequest>::new();
+    for position in 0..IN_FLIGHT_MAX {
+        let first = requests.len();
+        for &partition in partitions.iter().filter(|it| position < in_flight_max(**it)) {
+            let Some(batch) = queues[&partition].get(position) else { continue };
+            let bytes_max = batch.bytes_max();
+            if requests[first..].last().is_none_or(|it| it.bytes_max + bytes_max > BATCH_BYTES) {
+                requests.push(PlannedRequest::default());
+            }
+            let request = requests.last_mut().expect("a request must have room for the batch");
+            request.batches.push(PlannedBatch { partition, position });
+            request.bytes_max += bytes_max;
+        }
+    }
+    requests
+}
+
+/// Sequence numbers wrap to 0 after `i32::MAX`.
+fn sequence_after(sequence: i32, batch: &Batch) -> i32 {
+    sequence.wrapping_add(batch.records.len() as i32) & i32::MAX
 }
 
 /// Requests a producer id. Returns `ProducerIdAndEpoch::NONE` if the broker doesn't grant one.
@@ -270,8 +479,10 @@ fn classify_partition(partition: i32, response: &PartitionProduceResponse) -> Pr
     let error_message =
         response.record_errors.first().and_then(|error| error.batch_index_error_message.as_deref());
     let error_message = error_message.or(response.error_message.as_deref());
-    let what = format!("cannot write to partition {partition}");
-    let failure = || Failure::from_code(response.error_code, what, error_message);
+    let failure = || {
+        let what = format!("cannot write to partition {partition}");
+        Failure::from_code(response.error_code, what, error_message)
+    };
     match code {
         Some(ErrorCode::None) => ProduceOutcome::Written(response.base_offset),
         Some(ErrorCode::DuplicateSequenceNumber) => ProduceOutcome::Written(-1),
@@ -283,5 +494,28 @@ fn classify_partition(partition: i32, response: &PartitionProduceResponse) -> Pr
         }
         Some(code) if code.is_retriable() => ProduceOutcome::Retriable(failure()),
         _ => ProduceOutcome::Rejected(failure()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::produce::NewRecord;
+
+    #[test]
+    fn requests_are_limited_in_size_and_keep_each_partitions_order() {
+        let batch = |tenths: &usize| {
+            let value = Some(vec![0; tenths * BATCH_BYTES / 10].into());
+            Batch { records: vec![NewRecord { value, ..NewRecord::default() }], is_in_doubt: false }
+        };
+        let sizes: [&[usize]; 4] = [&[4, 1, 1], &[4, 1], &[20], &[1, 1]];
+        let queues = (0..).zip(sizes.map(|sizes| sizes.iter().map(batch).collect())).collect();
+        let in_flight_max = |partition| if partition == 3 { 1 } else { 2 };
+        let requests = plan_requests(&queues, &[0, 1, 2, 3], in_flight_max);
+        let planned = requests.iter().map(|request| {
+            Vec::from_iter(request.batches.iter().map(|it| (it.partition, it.position)))
+        });
+        let expected = [&[(0, 0), (1, 0)][..], &[(2, 0)], &[(3, 0)], &[(0, 1), (1, 1)]];
+        assert_eq!(Vec::from_iter(planned), expected);
     }
 }

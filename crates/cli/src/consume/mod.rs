@@ -14,6 +14,8 @@ use std::{
 use clap::{Args, ValueEnum};
 use futures_util::future::join_all;
 use tidelog_admin::{
+    advice,
+    advice::{Advice, suggest},
     command_error::{Exit, Failure},
     consume::{
         partition_buffer::PartitionBuffer,
@@ -22,9 +24,9 @@ use tidelog_admin::{
     group::{queries, require_empty, share::SHARE},
     offset_argument::{self, Position},
     offset_lookup::{self, Isolation, OffsetRange, Offsets, Partition, select_partitions},
-    text::{shell_flag, shell_operand},
     transaction::show_partitions,
 };
+use tidelog_base::heap_trim;
 use tidelog_client::{Cluster, shutdown_signal};
 use tidelog_protocol::batch::record_iterator::KeyedRecord;
 use tokio::{select, sync::Mutex};
@@ -38,6 +40,7 @@ use crate::{
     common_args::{BrokerArgs, parse_separator},
     connection_flags::for_this_cluster,
     output::note,
+    produce::REUSED_BLOCK_BYTES,
     schema_registry::RegistryArgs,
 };
 
@@ -144,6 +147,7 @@ pub enum ConsumeOutput {
 }
 
 pub(crate) async fn run(args: &ConsumeArgs) -> Result<(), Failure> {
+    heap_trim::release_large_blocks(REUSED_BLOCK_BYTES);
     let mut printer = Printer::new(args)?;
     let topics = Vec::from_iter(BTreeSet::from_iter(&args.topics));
     match (&args.share_group, &topics[..]) {
@@ -211,15 +215,17 @@ impl ConsumeArgs {
     }
 
     /// Says why the command has printed no record.
-    fn empty_result(&self) -> &'static str {
+    fn empty_result(&self) -> Advice {
         if !self.filter.is_empty() {
-            "no record in the range matches --filter"
+            "no record in the range matches --filter".into()
         } else if self.from.is_some() || self.until != Position::End {
-            "the range is empty; `tidelog topic describe TOPIC` shows which offsets exist"
+            let describe = suggest("topic describe").operand(&self.topics[0]);
+            advice!["the range is empty; ", describe, " shows which offsets exist"]
         } else if self.group.is_some() {
             "the range is empty: the group has no records left to read; --follow waits for more"
+                .into()
         } else {
-            "the range is empty: there are no records; --follow waits for new ones"
+            "the range is empty: there are no records; --follow waits for new ones".into()
         }
     }
 }
@@ -274,10 +280,11 @@ async fn open(
     let from = args.from.unwrap_or(Position::Start);
     let mut starts = offset_lookup::resolve(&mut cluster, &ranges, from).await?;
     if args.from.is_some() && partitions.iter().any(|it| committed.contains_key(it)) {
-        note(&for_this_cluster(&format!(
-            "warning: --from has no effect where the group has an offset in {topic}; `tidelog \
-             group reset` changes offsets"
-        )));
+        note(&for_this_cluster(advice![
+            format!("warning: --from has no effect where the group has an offset in {topic}; "),
+            suggest("group reset"),
+            " changes offsets"
+        ]));
     }
     if let (Some(_), Position::Offset(offset)) = (&args.group, from)
         && starts.iter().any(|(it, start)| *start < offset && !committed.contains_key(it))
@@ -321,10 +328,11 @@ async fn require_within_logs(
     };
     let (offset, end) = (committed[key], range.end);
     let text = format!("the group has offset {offset} in {topic}-{partition}, which ends at {end}");
-    Err(Failure::new(Exit::Failed, text).tip(
+    Err(Failure::new(Exit::Failed, text).tip(advice![
         "records were lost, as in an unclean election, and new ones reuse their offsets. Choose \
-         where to continue with `tidelog group reset`",
-    ))
+         where to continue with ",
+        suggest("group reset")
+    ]))
 }
 
 /// Explains why the command will stop before the newest records of some partitions.
@@ -430,7 +438,7 @@ fn take_records(reader: &mut Reader, records_max: u64) -> (Vec<i32>, Vec<KeyedRe
         && bytes < BATCH_BYTES_MAX
         && let Some((partition, record)) = reader.next_record()
     {
-        bytes += record.key.iter().chain(&record.value).map(|it| it.len()).sum::<usize>();
+        bytes += record.info.bytes;
         partitions.push(partition);
         records.push(record);
     }
@@ -485,27 +493,28 @@ fn unreadable(
     }
     let partition = first.partition;
     if is_offline {
-        return failure.tip(format!(
-            "the broker refuses to read {topic}-{partition} at any offset. On the \
-             broker's machine, `tidelog wal inspect` says what is damaged. If no replica or \
-             backup has the records, `tidelog wal accept-loss` on the stopped node discards them. \
-             See LogDamaged in docs/operations/runbooks.md"
-        ));
+        return failure.tip(advice![
+            format!("the broker refuses to read {topic}-{partition} at any offset. "),
+            "On the broker's machine, ",
+            suggest("wal inspect").without_flags(),
+            " says what is damaged. If no replica or backup has the records, ",
+            suggest("wal accept-loss").without_flags(),
+            " on the stopped node discards them. See LogDamaged in docs/operations/runbooks.md"
+        ]);
     }
     let resume_command = match &args.group {
-        Some(group) => {
-            let (topic, group) = (shell_flag("topic", topic), shell_operand(group));
-            format!("tidelog group reset {topic} --partition {partition} --to OFFSET {group}")
-        }
-        None => {
-            format!(
-                "tidelog consume --partition {partition} --from OFFSET {}",
-                shell_operand(topic)
-            )
-        }
+        Some(group) => suggest("group reset")
+            .flag("topic", topic)
+            .words(format!("--partition {partition} --to OFFSET"))
+            .operand(group),
+        None => suggest("consume")
+            .words(format!("--partition {partition} --from OFFSET"))
+            .operand(topic),
     };
-    failure.tip(format!(
-        "`tidelog status` says what is wrong. If offsets are corrupt, the broker's log lists them, \
-         and `{resume_command}` skips them"
-    ))
+    failure.tip(advice![
+        suggest("status"),
+        " says what is wrong. If offsets are corrupt, the broker's log lists them, and ",
+        resume_command,
+        " skips them"
+    ])
 }

@@ -21,6 +21,8 @@ use crate::output::note;
 
 /// The number of different reasons for hex that are noted.
 const NOTES_MAX: usize = 10;
+/// The size of one write, which is what a pipe holds.
+const OUTPUT_BYTES: usize = 64 << 10;
 const LACKS_REGISTRY: &str = "some records have a schema id; --schema-registry URL decodes them";
 
 pub(super) struct Printer {
@@ -57,7 +59,7 @@ impl Printer {
             note(&message);
         }
         Ok(Printer {
-            out: BufWriter::new(io::stdout().lock()),
+            out: BufWriter::with_capacity(OUTPUT_BYTES, io::stdout().lock()),
             format: args.format()?,
             null: args.null.clone(),
             schemas: args.registry.codec(&args.brokers)?,

@@ -29,7 +29,10 @@ use tidelog_client::{
 };
 use tidelog_types::{ErrorCode, Uuid, share_messages::AcknowledgeType};
 
-use super::{ConsumeArgs, printer::Printer};
+use super::{
+    ConsumeArgs,
+    printer::{Printer, UndecodedRecord},
+};
 use crate::{cluster_connection::connect, output::note};
 
 const RECORDS_MAX: u64 = 500;
@@ -232,21 +235,22 @@ impl ShareMember<'_> {
         buffer
             .apply_fetch(data.records.clone().unwrap_or_default(), &[], i64::MAX)
             .map_err(invalid)?;
-        let mut last_accepted = if self.undecoded.is_some() { -1 } else { i64::MAX };
+        let mut records = Vec::new();
         while self.undecoded.is_none() && buffer.peek().map_err(invalid)?.is_some() {
             let record = buffer.pop().expect("a peeked record must still be buffered");
-            if acquired
-                .iter()
-                .any(|it| (it.first_offset..=it.last_offset).contains(&record.info.offset.0))
-            {
-                let offset = record.info.offset.0;
-                match self.printer.print(self.topic, &[partition], &[record]).await? {
-                    Some(stop) => {
-                        (self.undecoded, last_accepted) = (Some(stop.failure), offset - 1)
-                    }
-                    None => self.printed += 1,
-                }
+            let offset = record.info.offset.0;
+            if acquired.iter().any(|it| (it.first_offset..=it.last_offset).contains(&offset)) {
+                records.push(record);
             }
+        }
+        let mut last_accepted = if self.undecoded.is_some() { -1 } else { i64::MAX };
+        match self.printer.print(self.topic, &vec![partition; records.len()], &records).await? {
+            Some(UndecodedRecord { index, failure }) => {
+                self.printed += index as u64;
+                self.undecoded = Some(failure);
+                last_accepted = records[index].info.offset.0 - 1;
+            }
+            None => self.printed += records.len() as u64,
         }
         self.printer.flush()?;
         let batches = acquired.iter().filter(|it| it.first_offset <= last_accepted).map(|range| {

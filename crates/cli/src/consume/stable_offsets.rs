@@ -1,12 +1,16 @@
 //! Fetches a group's offsets once no transaction is about to change them, and checks that their
 //! logs were not truncated.
 
+use std::collections::BTreeMap;
+
 use kafka_protocol::messages::{
     BrokerId, OffsetFetchRequest, OffsetFetchResponse, OffsetForLeaderEpochRequest,
     offset_fetch_request::OffsetFetchRequestTopic,
     offset_for_leader_epoch_request::{OffsetForLeaderPartition, OffsetForLeaderTopic},
 };
 use tidelog_admin::{
+    advice,
+    advice::suggest,
     command_error::{Exit, Failure},
     connection_errors::{backoff_or_fail, no_leader},
     group::{
@@ -60,7 +64,7 @@ pub(super) async fn stable_committed(
         let codes = results.map(|partition| partition.error_code);
         match [response.error_code].into_iter().chain(codes).find(|code| *code != 0) {
             None => {
-                require_untruncated(cluster, &response).await?;
+                require_untruncated(cluster, group, &response).await?;
                 return Ok(offsets_of(&response));
             }
             Some(code) if code == ErrorCode::UnstableOffsetCommit.code() => {
@@ -69,8 +73,11 @@ pub(super) async fn stable_committed(
                     note(&format!("waiting for a transaction that commits offsets of {pending}"));
                 }
                 let why = format!("{what}: an open transaction has pending offsets of {pending}");
-                let tip =
-                    "find the transaction with `tidelog transaction list`, or raise --timeout";
+                let tip = advice![
+                    "find the transaction with ",
+                    suggest("transaction list"),
+                    ", or raise --timeout"
+                ];
                 retries.backoff(Failure::new(Exit::Unavailable, why).tip(tip)).await?;
             }
             Some(code) => backoff_or_fail(retries, code, &what).await?,
@@ -85,14 +92,19 @@ pub(super) async fn stable_committed(
 /// all its later offsets.
 async fn require_untruncated(
     cluster: &mut Cluster,
+    group: &str,
     response: &OffsetFetchResponse,
 ) -> Result<(), Failure> {
     for topic in &response.topics {
-        for stored in topic.partitions.iter().filter(|it| it.committed_leader_epoch >= 0) {
-            let (name, index) = (topic.name.to_string(), stored.partition_index);
+        let name = topic.name.to_string();
+        let with_epoch = || topic.partitions.iter().filter(|it| it.committed_leader_epoch >= 0);
+        let epochs = with_epoch().map(|it| (it.partition_index, it.committed_leader_epoch));
+        let ends = epoch_ends(cluster, &name, epochs.collect()).await?;
+        for stored in with_epoch() {
+            let index = stored.partition_index;
             let offset = stored.committed_offset;
             let epoch = stored.committed_leader_epoch;
-            let end = epoch_end(cluster, (&name, index), epoch).await?;
+            let end = ends.get(&index).copied().unwrap_or(-1);
             let is_exact = stored.metadata.as_deref() == Some(EXACT_EPOCH);
             if !(0..offset).contains(&end)
                 || !is_exact
@@ -105,15 +117,20 @@ async fn require_untruncated(
                 "the group has offset {offset} in {name}-{index}, but the records that it has read \
                  there from offset {end} on {were} lost, as in an unclean election"
             );
-            let reset =
-                format!("tidelog group reset GROUP --topic {name} --partition {index} --to");
+            let reset = |to: i64| {
+                let command = suggest("group reset").operand(group).flag("topic", &name);
+                command.flag("partition", index).flag("to", to)
+            };
             let mut tip =
-                format!("`{reset} {end}` continues with the new records that reuse those offsets");
+                advice![reset(end), " continues with the new records that reuse those offsets"];
             if !is_exact {
-                tip += &format!(
+                tip = advice![
+                    tip,
                     ". Clients such as sarama also cause this, by committing an old leader epoch. \
-                     If nothing was lost, `{reset} {offset}` keeps the group's position"
-                );
+                     If nothing was lost, ",
+                    reset(offset),
+                    " keeps the group's position"
+                ];
             }
             return Err(Failure::new(Exit::Failed, text).tip(tip));
         }
@@ -130,42 +147,54 @@ async fn has_only_clean_elections(
     offset: i64,
 ) -> Result<bool, Failure> {
     let last_clean = leader_epoch.saturating_add(LeaderEpoch::UNCLEAN_GAP - 1);
-    let clean_end = epoch_end(cluster, partition, last_clean).await?;
+    let ends = epoch_ends(cluster, partition.0, [(partition.1, last_clean)].into()).await?;
+    let clean_end = ends.get(&partition.1).copied().unwrap_or(-1);
     let leader = Vec::from_iter(cluster.leader(partition.0, partition.1));
     Ok(!(0..offset).contains(&clean_end) && Level::of(cluster, leader).await.is_some())
 }
 
-/// Returns the offset at which a leader epoch ends, or -1 if the leader doesn't know it.
-async fn epoch_end(
+/// Returns the offset at which each partition's leader epoch ends, or -1 if its leader doesn't
+/// know it.
+async fn epoch_ends(
     cluster: &mut Cluster,
-    (topic, index): (&String, i32),
-    leader_epoch: i32,
-) -> Result<i64, Failure> {
-    let partition =
-        OffsetForLeaderPartition::default().with_partition(index).with_leader_epoch(leader_epoch);
-    let wanted = OffsetForLeaderTopic::default().with_topic(topic_name(topic));
-    let request = OffsetForLeaderEpochRequest::default()
-        .with_replica_id(BrokerId(-1))
-        .with_topics(vec![wanted.with_partitions(vec![partition])]);
-    let (retries, what) =
-        (cluster.retry.start(), format!("cannot check the log of {topic}-{index}"));
-    loop {
+    topic: &String,
+    mut epochs: BTreeMap<i32, i32>,
+) -> Result<BTreeMap<i32, i64>, Failure> {
+    let retries = cluster.retry.start();
+    let what = |index: i32| format!("cannot check the log of {topic}-{index}");
+    let mut ends = BTreeMap::new();
+    while let Some(&first) = epochs.keys().next() {
+        let leader = cluster.leader(topic, first);
+        let led = epochs.iter().filter(|(index, _)| cluster.leader(topic, **index) == leader);
+        let partitions = Vec::from_iter(led.map(|(index, epoch)| {
+            OffsetForLeaderPartition::default().with_partition(*index).with_leader_epoch(*epoch)
+        }));
+        let wanted = OffsetForLeaderTopic::default().with_topic(topic_name(topic));
+        let request = OffsetForLeaderEpochRequest::default()
+            .with_replica_id(BrokerId(-1))
+            .with_topics(vec![wanted.with_partitions(partitions)]);
         let call = async {
-            let leader = cluster.leader(topic, index).ok_or_else(|| no_leader(topic, &[index]))?;
+            let leader = leader.ok_or_else(|| no_leader(topic, &[first]))?;
             let response = cluster.broker(leader).await?.call(&request, EPOCH_END_VERSION).await;
-            response.map_err(|error| Failure::from(&error).context(&what))
+            response.map_err(|error| Failure::from(&error).context(&what(first)))
         };
         match call.await {
-            Ok(response) => match response.topics.iter().flat_map(|it| &it.partitions).next() {
-                Some(it) if it.error_code != 0 => {
-                    backoff_or_fail(retries, it.error_code, &what).await?
-                }
-                found => return Ok(found.map_or(-1, |it| it.end_offset)),
-            },
+            Ok(response) => {
+                let results = || response.topics.iter().flat_map(|it| &it.partitions);
+                let Some(failed) = results().find(|it| it.error_code != 0) else {
+                    ends.extend(results().map(|it| (it.partition, it.end_offset)));
+                    for asked in &request.topics[0].partitions {
+                        epochs.remove(&asked.partition);
+                    }
+                    continue;
+                };
+                backoff_or_fail(retries, failed.error_code, &what(failed.partition)).await?;
+            }
             Err(failure) => retries.backoff(failure).await?,
         }
         cluster.refresh(Some(std::slice::from_ref(topic))).await?;
     }
+    Ok(ends)
 }
 
 fn unstable_partitions(response: &OffsetFetchResponse) -> Vec<Partition> {

@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 
 use tidelog_admin::{
+    advice::Advice,
     command_error::{Exit, Failure},
     consume::{recent_records::RecentRecords, topic_reader::ReadLimits},
     produce::NewRecord,
@@ -13,7 +14,7 @@ use tidelog_records::{
 };
 
 use super::{ProduceArgs, input::source_name};
-use crate::{cluster_connection::connect, output::note};
+use crate::{cluster_connection::connect, connection_flags::for_this_cluster, output::note};
 
 /// The number of records that are encoded together. The decoder has a time limit for them.
 const BATCH_RECORDS_MAX: usize = 1024;
@@ -117,6 +118,9 @@ impl<'a> Encoder<'a> {
         part: RecordPart,
         batch: &mut [NewRecord],
     ) -> Result<(), Failure> {
+        if let Some(None) = self.schemas[part as usize] {
+            return Ok(());
+        }
         let (choice, name) = (self.args.schema(part), part.name());
         let (mut lines, mut documents) = (Vec::new(), Vec::new());
         for NewRecord { line, key, value, headers, .. } in batch {
@@ -171,7 +175,8 @@ impl<'a> Encoder<'a> {
             return Ok(());
         }
         let message = format!("{fact}, so consumers may fail at {name}s without a schema");
-        let advice = format!("to encode them, set --{name}-schema to {}", evidence.choice());
+        let choice = for_this_cluster(Advice::of_node(&evidence.choice()));
+        let advice = format!("to encode them, set --{name}-schema to {choice}");
         Err(self.failure(part, Exit::Usage, &message).detail(&advice))
     }
 

@@ -4,49 +4,96 @@ use std::{
     fs::File,
     io::{self, BufRead, BufReader, Read},
     path::Path,
+    sync::Arc,
     thread,
 };
 
+use bytes::{Buf as _, Bytes};
+use memchr::{memchr, memchr_iter, memmem::Finder, memrchr};
 use tidelog_admin::{
+    advice,
+    advice::suggest,
     command_error::{Exit, Failure},
     produce::NewRecord,
 };
 use tidelog_records::json::open_brackets;
 use tidelog_security::text_file::as_utf8;
-use tokio::sync::mpsc;
+use tokio::{
+    runtime::Handle,
+    sync::{OwnedSemaphorePermit, Semaphore, mpsc},
+};
 
 use super::{Input, json_input};
+use crate::connection_flags::for_this_cluster;
 
 /// The maximum line length. No broker accepts a record this large by default.
 const LINE_BYTES_MAX: usize = 100 << 20;
-/// The target size of a chunk of lines, when that much input is already available.
-const CHUNK_BYTES: usize = 1 << 20;
-/// The maximum number of chunks queued for the writer.
-const CHUNKS_MAX: usize = 2;
-const BUFFER_BYTES: usize = 256 << 10;
+/// The memory and the number of the chunks that are queued for the writer, which takes them all
+/// for one write. A larger record is queued alone.
+const QUEUED_BYTES_MAX: usize = 6 << 20;
+const QUEUED_CHUNKS_MAX: usize = 1024;
+const BUFFER_BYTES: usize = 128 << 10;
 
 /// The options for parsing lines into records.
 #[derive(Debug, Clone)]
 pub(super) struct ParseOptions {
     pub input: Input,
     /// The separator between a line's key and its value.
-    pub key_separator: Option<String>,
+    pub key_separator: Option<Finder<'static>>,
     /// The text that stands for a null key or value.
     pub null: Option<String>,
     /// The topic's number of partitions, if each record must name one of them.
     pub kept_partitions: Option<usize>,
     /// Whether `key_decoded` and `value_decoded` replace the bytes beside them.
     pub prefers_decoded: [bool; 2],
+    /// The number of lines at the beginning that are left out.
+    pub skipped_lines: u64,
 }
 
-/// A chunk of parsed records, or the error that ended the input.
-pub(super) type Chunk = Result<Vec<NewRecord>, Failure>;
+/// The records of the lines that one read has returned.
+pub(super) type Chunk = Vec<NewRecord>;
+
+/// The parsed input.
+pub(super) struct Chunks {
+    queue: mpsc::Receiver<Result<(Chunk, OwnedSemaphorePermit), Failure>>,
+    /// An error to return after the chunks that were read before it.
+    failure: Option<Failure>,
+}
+
+impl Chunks {
+    /// Waits for a chunk, and takes all that are queued. Returns none at the end of the input.
+    pub async fn next(&mut self) -> Result<Vec<Chunk>, Failure> {
+        let mut queued = Vec::new();
+        // After an error, the queue is closed.
+        self.queue.recv_many(&mut queued, QUEUED_CHUNKS_MAX).await;
+        let mut chunks = Vec::new();
+        for result in queued {
+            match result {
+                Ok((chunk, _permit)) => chunks.push(chunk),
+                Err(failure) => self.failure = Some(failure),
+            }
+        }
+        match self.failure.take_if(|_| chunks.is_empty()) {
+            Some(failure) => Err(failure),
+            None => Ok(chunks),
+        }
+    }
+}
+
+/// Returns about how much memory a chunk takes.
+pub(super) fn memory_bytes(chunk: &[NewRecord]) -> usize {
+    let own = |record: &NewRecord| {
+        let headers = record.headers.iter().map(|(name, value)| {
+            size_of::<[Vec<u8>; 2]>() + name.len() + value.as_ref().map_or(0, Vec::len)
+        });
+        let length = |field: &Option<Bytes>| field.as_ref().map_or(0, Bytes::len);
+        length(&record.key) + length(&record.value) + headers.sum::<usize>()
+    };
+    size_of_val(chunk) + chunk.iter().map(own).sum::<usize>()
+}
 
 /// Opens the input and reads it on a dedicated thread, because reads may block indefinitely.
-pub(super) fn read(
-    path: Option<&Path>,
-    options: ParseOptions,
-) -> Result<mpsc::Receiver<Chunk>, Failure> {
+pub(super) fn read(path: Option<&Path>, options: ParseOptions) -> Result<Chunks, Failure> {
     let name = source_name(path);
     let input: Box<dyn Read + Send> = match path.filter(|path| *path != Path::new("-")) {
         None => Box::new(io::stdin()),
@@ -60,7 +107,9 @@ pub(super) fn read(
             Box::new(opened.map_err(usage_error)?)
         }
     };
-    let (chunks, read) = mpsc::channel(CHUNKS_MAX);
+    let (chunks, queue) = mpsc::channel(QUEUED_CHUNKS_MAX);
+    let memory = Arc::new(Semaphore::new(QUEUED_BYTES_MAX));
+    let runtime = Handle::current();
     let reading = move || {
         let mut lines = match Lines::open(input, name.clone(), options) {
             Ok(lines) => lines,
@@ -71,6 +120,11 @@ pub(super) fn read(
         };
         while let Some(chunk) = lines.next_chunk().transpose() {
             let is_last = chunk.is_err();
+            let chunk = chunk.map(|chunk| {
+                let bytes = memory_bytes(&chunk).min(QUEUED_BYTES_MAX) as u32;
+                let permit = runtime.block_on(Arc::clone(&memory).acquire_many_owned(bytes));
+                (chunk, permit.expect("the semaphore must stay open"))
+            });
             // A closed channel means that the writer has stopped.
             if chunks.blocking_send(chunk).is_err() || is_last {
                 return;
@@ -78,7 +132,7 @@ pub(super) fn read(
         }
     };
     thread::Builder::new().name("input".to_owned()).spawn(reading)?;
-    Ok(read)
+    Ok(Chunks { queue, failure: None })
 }
 
 /// Names the input in messages.
@@ -89,6 +143,8 @@ pub(super) fn source_name(path: Option<&Path>) -> String {
 
 struct Lines<R> {
     input: BufReader<R>,
+    /// Complete lines that were read but not parsed. Their records are slices of them.
+    block: Bytes,
     name: String,
     options: ParseOptions,
     line: u64,
@@ -118,22 +174,38 @@ impl Lines<Box<dyn Read>> {
 
 impl<R: Read> Lines<R> {
     fn new(input: BufReader<R>, name: String, options: ParseOptions) -> Lines<R> {
-        Lines { input, name, options, line: 0, is_converted: false, failure: None }
+        Lines {
+            input,
+            block: Bytes::new(),
+            name,
+            options,
+            line: 0,
+            is_converted: false,
+            failure: None,
+        }
     }
 
     /// Blocks for one line, then adds any further lines that are already buffered. Returns `None`
     /// at the end of the input.
-    fn next_chunk(&mut self) -> Result<Option<Vec<NewRecord>>, Failure> {
+    fn next_chunk(&mut self) -> Result<Option<Chunk>, Failure> {
         if let Some(failure) = self.failure.take() {
             return Err(failure);
         }
-        let (mut records, mut bytes) = (Vec::new(), 0);
-        while records.is_empty() || bytes < CHUNK_BYTES && self.input.buffer().contains(&b'\n') {
+        while self.line < self.options.skipped_lines && self.next_line()?.is_some() {}
+        let mut records = Vec::new();
+        // The last line of the block in which the first record ends.
+        let mut last_line = u64::MAX;
+        while self.line < last_line {
             match self.next_record() {
-                Ok(Some((record, length))) => {
-                    records.extend(record);
-                    bytes += length;
+                Ok(Some(Some(record))) => {
+                    if records.is_empty() {
+                        let further_lines = memchr_iter(b'\n', &self.block).count();
+                        last_line = self.line + further_lines as u64;
+                        records.reserve_exact(1 + further_lines);
+                    }
+                    records.push(record);
                 }
+                Ok(Some(None)) => {}
                 Ok(None) => break,
                 Err(failure) if records.is_empty() => return Err(failure),
                 Err(failure) => {
@@ -145,43 +217,57 @@ impl<R: Read> Lines<R> {
         Ok((!records.is_empty()).then_some(records))
     }
 
-    /// Reads the next record, and returns it with its length. A blank JSON line has no record.
-    fn next_record(&mut self) -> Result<Option<(Option<NewRecord>, usize)>, Failure> {
+    /// Reads the next record. Returns `Some(None)` for a blank line of JSON.
+    fn next_record(&mut self) -> Result<Option<Option<NewRecord>>, Failure> {
         let Some(mut text) = self.next_line()? else { return Ok(None) };
         let (line, is_json) = (self.line, self.options.input == Input::Json);
-        // A pretty-printed object continues until its closing bracket.
-        let mut open = isize::from(is_json && text.trim_ascii() == b"{");
+        if is_json && text.trim_ascii() == b"{" {
+            text = self.rest_of_object(text.to_vec())?;
+        }
+        let record = if text.len() > LINE_BYTES_MAX {
+            Err(format!("the record is larger than {} MiB", LINE_BYTES_MAX >> 20))
+        } else if is_json && text.trim_ascii().is_empty() {
+            return Ok(Some(None));
+        } else {
+            self.options.record(text)
+        };
+        let invalid = |why| Failure::new(Exit::Usage, format!("{}, line {line}: {why}", self.name));
+        let further_lines = self.line - line;
+        Ok(Some(Some(NewRecord { line, further_lines, ..record.map_err(invalid)? })))
+    }
+
+    /// Adds the lines of a pretty-printed object, up to its closing bracket.
+    fn rest_of_object(&mut self, mut text: Vec<u8>) -> Result<Bytes, Failure> {
+        let mut open = 1;
         while open > 0
             && text.len() <= LINE_BYTES_MAX
             && let Some(more) = self.next_line()?
         {
             open += open_brackets(&String::from_utf8_lossy(&more));
             text.push(b'\n');
-            text.extend(more);
+            text.extend_from_slice(&more);
         }
-        let (length, further_lines) = (text.len() + 1, self.line - line);
-        let record = if text.len() > LINE_BYTES_MAX {
-            Err(format!("the record is larger than {} MiB", LINE_BYTES_MAX >> 20))
-        } else if is_json && text.trim_ascii().is_empty() {
-            return Ok(Some((None, length)));
-        } else {
-            self.options.record(text)
-        };
-        let invalid = |why| Failure::new(Exit::Usage, format!("{}, line {line}: {why}", self.name));
-        Ok(Some((Some(NewRecord { line, further_lines, ..record.map_err(invalid)? }), length)))
+        Ok(text.into())
     }
 
     /// Reads a line without its ending, or the whole input.
-    fn next_line(&mut self) -> Result<Option<Vec<u8>>, Failure> {
-        let mut line = Vec::new();
-        let mut input = (&mut self.input).take((LINE_BYTES_MAX + 2) as u64);
-        let read = match self.options.input {
-            Input::Whole => input.read_to_end(&mut line),
-            Input::Lines | Input::Json => input.read_until(b'\n', &mut line),
-        };
+    fn next_line(&mut self) -> Result<Option<Bytes>, Failure> {
         self.line += 1;
-        let is_text = self.options.input != Input::Whole;
-        if is_text && self.line == 1 && is_utf16(&line) {
+        if self.block.is_empty() {
+            self.block = self.read_block().map_err(|error| {
+                let what = format!("cannot read {} from line {} on", self.name, self.line);
+                Failure::new(Exit::Failed, format!("{what}: {error}"))
+            })?;
+        }
+        if self.options.input == Input::Whole {
+            return Ok((self.line == 1).then(|| std::mem::take(&mut self.block)));
+        }
+        if self.block.is_empty() {
+            return Ok(None);
+        }
+        let length = memchr(b'\n', &self.block).map_or(self.block.len(), |end| end + 1);
+        let mut line = self.block.split_to(length);
+        if self.line == 1 && is_utf16(&line) {
             let message = format!(
                 "{} is UTF-16 without a byte order mark; save it as UTF-8, or convert it with \
                  `iconv -f UTF-16 -t UTF-8`",
@@ -196,19 +282,27 @@ impl<R: Read> Lines<R> {
             let message = format!("{place}: invalid UTF-16; save the file as UTF-8");
             return Err(Failure::new(Exit::Failed, message));
         }
-        match read.map(|_| line.len()) {
-            Ok(0) if self.line > 1 || is_text => return Ok(None),
-            Ok(_) => {}
-            Err(error) => {
-                let what = format!("cannot read {} from line {} on", self.name, self.line);
-                return Err(Failure::new(Exit::Failed, format!("{what}: {error}")));
-            }
-        }
-        if is_text && line.last() == Some(&b'\n') {
-            line.pop();
-            line.pop_if(|last| *last == b'\r');
-        }
+        line.truncate(match line[..] {
+            [.., b'\r', b'\n'] => length - 2,
+            [.., b'\n'] => length - 1,
+            _ => length,
+        });
         Ok(Some(line))
+    }
+
+    /// Blocks for one line, and adds the complete lines that are buffered.
+    fn read_block(&mut self) -> io::Result<Bytes> {
+        let mut block = Vec::new();
+        let mut input = (&mut self.input).take((LINE_BYTES_MAX + 2) as u64);
+        match self.options.input {
+            Input::Whole => input.read_to_end(&mut block)?,
+            Input::Lines | Input::Json => input.read_until(b'\n', &mut block)?,
+        };
+        let buffered = self.input.buffer();
+        let length = memrchr(b'\n', buffered).map_or(0, |last| last + 1);
+        block.extend_from_slice(&buffered[..length]);
+        self.input.consume(length);
+        Ok(block.into())
     }
 }
 
@@ -222,31 +316,40 @@ fn is_utf16(first_line: &[u8]) -> bool {
 }
 
 impl ParseOptions {
-    fn record(&self, line: Vec<u8>) -> Result<NewRecord, String> {
+    fn record(&self, mut line: Bytes) -> Result<NewRecord, String> {
         if self.input == Input::Json {
             let record = json_input::read(&line, self.prefers_decoded)?;
             return match (self.kept_partitions, record.partition) {
                 (Some(_), None) => Err("--keep-partitions needs a partition number".to_owned()),
-                (Some(count), Some(partition)) if partition as usize >= count => Err(format!(
-                    "the topic has no partition {partition}: its partition count is {count}. \
-                     `tidelog topic alter --partitions` adds more"
-                )),
+                (Some(count), Some(partition)) if partition as usize >= count => {
+                    Err(for_this_cluster(advice![
+                        format!(
+                            "the topic has no partition {partition}: its partition count is {count}. "
+                        ),
+                        suggest("topic alter TOPIC --partitions NUMBER"),
+                        " adds more"
+                    ]))
+                }
                 _ => Ok(record),
             };
         }
-        let or_null = |bytes: Vec<u8>| {
-            let is_null = self.null.as_ref().is_some_and(|null| null.as_bytes() == bytes);
+        let or_null = |bytes: Bytes| {
+            let is_null = self.null.as_ref().is_some_and(|null| bytes == null.as_bytes());
             (!is_null).then_some(bytes)
         };
         let Some(separator) = &self.key_separator else {
             return Ok(NewRecord { value: or_null(line), ..NewRecord::default() });
         };
-        let position = line.windows(separator.len()).position(|part| part == separator.as_bytes());
-        let position =
-            position.ok_or_else(|| format!("the key separator {separator:?} is missing"))?;
-        let value = line[position + separator.len()..].to_vec();
-        let key = line[..position].to_vec();
-        Ok(NewRecord { key: or_null(key), value: or_null(value), ..NewRecord::default() })
+        let missing = || {
+            format!(
+                "the key separator {:?} is missing",
+                String::from_utf8_lossy(separator.needle())
+            )
+        };
+        let position = separator.find(&line).ok_or_else(missing)?;
+        let key = line.split_to(position);
+        line.advance(separator.needle().len());
+        Ok(NewRecord { key: or_null(key), value: or_null(line), ..NewRecord::default() })
     }
 }
 
@@ -255,13 +358,13 @@ mod tests {
     use super::*;
 
     fn options(input: Input, key_separator: Option<&str>, null: Option<&str>) -> ParseOptions {
-        let owned = |text: Option<&str>| text.map(str::to_owned);
         ParseOptions {
             input,
-            key_separator: owned(key_separator),
-            null: owned(null),
+            key_separator: key_separator.map(|text| Finder::new(text).into_owned()),
+            null: null.map(str::to_owned),
             kept_partitions: None,
             prefers_decoded: [false; 2],
+            skipped_lines: 0,
         }
     }
 
@@ -280,7 +383,7 @@ mod tests {
         loop {
             match lines.next_chunk() {
                 Ok(Some(records)) => all.extend(records.iter().map(|record| {
-                    let text = |bytes: &Option<Vec<u8>>| {
+                    let text = |bytes: &Option<Bytes>| {
                         bytes
                             .as_ref()
                             .map_or("null".into(), |b| String::from_utf8_lossy(b).into_owned())
@@ -319,6 +422,13 @@ mod tests {
     }
 
     #[test]
+    fn skipped_lines_keep_their_numbers() {
+        let skip = |input| ParseOptions { skipped_lines: 1, ..options(input, None, None) };
+        assert_eq!(all(b"a\nb\n", skip(Input::Lines)).0, ["2 null=b"]);
+        assert_eq!(all(b"a\nb\n", skip(Input::Whole)), (vec![], None));
+    }
+
+    #[test]
     fn the_whole_input_may_be_one_record() {
         let whole = options(Input::Whole, None, None);
         assert_eq!(all(b"a\r\nb\n", whole.clone()).0, ["1 null=a\r\nb\n"]);
@@ -330,7 +440,7 @@ mod tests {
         let (reader, mut writer) = std::os::unix::net::UnixStream::pair().unwrap();
         io::Write::write_all(&mut writer, b"a\n").unwrap();
         reader.set_nonblocking(true).unwrap();
-        assert_eq!(open(reader).next_line().unwrap(), Some(b"a".to_vec()));
+        assert_eq!(open(reader).next_line().unwrap(), Some("a".into()));
     }
 
     #[test]

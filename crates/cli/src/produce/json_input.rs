@@ -1,8 +1,9 @@
 //! Parses a record from the JSON that `consume -o json`, `kcat -J` and `rpk topic consume` print.
 
-use std::sync::Once;
+use std::{borrow::Cow, sync::Once};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
+use bytes::Bytes;
 use tidelog_admin::produce::NewRecord;
 use tidelog_records::{RecordPart, json};
 
@@ -22,15 +23,16 @@ const EXPECTED_HEADERS: &str =
 /// A key or value keeps its exact bytes. What was decoded from them is taken instead if they are
 /// missing, or if `prefers_decoded` says so for the key and for the value.
 pub(super) fn read(text: &[u8], prefers_decoded: [bool; 2]) -> Result<NewRecord, String> {
-    let object = json::canonical(text).map_err(|why| format!("expected a JSON object: {why}"))?;
-    if !object.starts_with('{') {
+    let children = json::children(text).map_err(|why| format!("expected a JSON object: {why}"))?;
+    if !text.trim_ascii_start().starts_with(b"{") {
         return Err("expected a JSON object".to_owned());
     }
     let (mut record, mut stored, mut decoded) = (NewRecord::default(), [None, None], [None, None]);
     let mut objects = [None, None];
-    for (name, value) in members(&object)? {
-        match name.as_str() {
-            "topic" => record.source_topic = read_text(value).ok(),
+    for &[name, value] in children.as_chunks().0 {
+        let name = read_text(name)?;
+        match &*name {
+            "topic" => record.source_topic = json::unquote(value).map(Cow::into_owned),
             "offset" | "key_error" | "value_error" | "key_schema" | "value_schema" => {}
             "tstype" | "broker" | "key_schema_id" | "value_schema_id" | "payload_error" => {}
             "partition" => record.partition = value.parse().ok().filter(|it| *it >= 0),
@@ -70,27 +72,28 @@ pub(super) fn read(text: &[u8], prefers_decoded: [bool; 2]) -> Result<NewRecord,
         match decoded.filter(|_| prefers_decoded[index]).or(objects[index]).or(decoded) {
             Some(json) => {
                 record.headers.retain(|header| header.0 != part.header());
-                Some(json.into())
+                Some(compact(json).into())
             }
-            None => stored.flatten(),
+            None => stored.flatten().map(Bytes::from),
         }
     });
     Ok(record)
 }
 
-fn members(object: &str) -> Result<Vec<(String, &str)>, String> {
-    let children = json::children(object);
-    children.as_chunks().0.iter().map(|[name, value]| Ok((read_text(name)?, *value))).collect()
-}
-
 fn read_headers(headers: &str) -> Result<Vec<Header>, String> {
-    let children = json::children(headers);
+    if matches!(headers, "null" | "[]") {
+        return Ok(Vec::new());
+    }
+    let children = json::children(headers.as_bytes())?;
     let pair = |[name, value]: &[&str; 2]| {
-        Ok((read_text(name).map_err(|_| EXPECTED_HEADERS)?, read_bytes("headers", value)?))
+        Ok((
+            json::unquote(name).ok_or(EXPECTED_HEADERS)?.into_owned(),
+            read_bytes("headers", value)?,
+        ))
     };
+    let has_objects = children.first().is_some_and(|first| first.starts_with('{'));
     match (headers.as_bytes(), children.as_chunks()) {
-        (b"null", _) => Ok(Vec::new()),
-        ([b'[', b'{', ..], _) => children.into_iter().map(read_header).collect(),
+        ([b'[', ..], _) if has_objects => children.into_iter().map(read_header).collect(),
         // kcat lists names and values in turn.
         ([b'[' | b'{', ..], (pairs, [])) => pairs.iter().map(pair).collect(),
         _ => Err(EXPECTED_HEADERS.to_owned()),
@@ -99,9 +102,11 @@ fn read_headers(headers: &str) -> Result<Vec<Header>, String> {
 
 fn read_header(header: &str) -> Result<Header, String> {
     let (mut name, mut bytes) = (None, None);
-    for (field, value) in members(if header.starts_with('{') { header } else { "{}" })? {
-        match field.as_str() {
-            "name" | "key" => name = read_text(value).ok(),
+    let object = if header.starts_with('{') { header } else { "{}" };
+    for &[field, value] in json::children(object.as_bytes())?.as_chunks().0 {
+        let field = read_text(field)?;
+        match &*field {
+            "name" | "key" => name = json::unquote(value).map(Cow::into_owned),
             "value" | "value_base64" => bytes = read_bytes(&field, value)?,
             _ => return Err(EXPECTED_HEADERS.to_owned()),
         }
@@ -114,17 +119,22 @@ fn read_bytes(name: &str, json: &str) -> Result<Option<Vec<u8>>, String> {
     let bytes = match json {
         "null" => return Ok(None),
         _ if name.ends_with("_base64") => {
-            let bytes = read_text(json).ok().and_then(|it| BASE64_STANDARD.decode(it).ok());
+            let bytes = json::unquote(json).and_then(|it| BASE64_STANDARD.decode(&*it).ok());
             bytes.ok_or_else(|| "invalid base64".to_owned())
         }
-        _ if json.starts_with('"') => read_text(json).map(String::into_bytes),
-        _ => Ok(json.into()),
+        _ if json.starts_with('"') => read_text(json).map(|text| text.into_owned().into_bytes()),
+        _ => Ok(compact(json)),
     };
     bytes.map(Some).map_err(|why| format!("{name}: {why}"))
 }
 
-fn read_text(json: &str) -> Result<String, String> {
-    serde_json::from_str(json).map_err(|_| "a string has half a surrogate pair".to_owned())
+fn read_text(json: &str) -> Result<Cow<'_, str>, String> {
+    json::unquote(json).ok_or_else(|| "a string has half a surrogate pair".to_owned())
+}
+
+fn compact(json: &str) -> Vec<u8> {
+    let compact = json::canonical(json.as_bytes()).expect("a value in valid JSON must be valid");
+    compact.into_owned().into_bytes()
 }
 
 #[cfg(test)]
@@ -133,13 +143,13 @@ mod tests {
 
     fn value_of(line: &str, prefers_decoded: bool) -> String {
         let record = read(line.as_bytes(), [prefers_decoded; 2]).unwrap();
-        format!("{} {}", String::from_utf8(record.value.unwrap()).unwrap(), record.headers.len())
+        format!("{} {}", str::from_utf8(&record.value.unwrap()).unwrap(), record.headers.len())
     }
 
     #[test]
     fn the_json_of_consume_kcat_and_rpk_is_read() {
         let headers = vec![("a".to_owned(), Some(b"b".to_vec())), ("c".to_owned(), None)];
-        let (value, timestamp_ms, partition) = (Some(b"v".to_vec()), Some(5), Some(1));
+        let (value, timestamp_ms, partition) = (Some("v".into()), Some(5), Some(1));
         let source_topic = Some("t".to_owned());
         let expected = NewRecord {
             source_topic,

@@ -11,24 +11,27 @@ use std::{
     time::{Duration, Instant},
 };
 
+use bytes::Bytes;
 use clap::{Args, ValueEnum};
+use memchr::memmem::Finder;
 use tidelog_admin::{
     command_error::{Exit, Failure},
     produce::{
-        NewRecord, now_ms, partitioner::Partitioner, partitioner_for, report,
+        NewRecord, Produced, now_ms, partitioner::Partitioner, partitioner_for,
         request_sender::Writer,
     },
     text::parse_pair,
     topic::create_delete::create_one,
 };
+use tidelog_base::heap_trim;
 use tidelog_client::{Cluster, request_builders::NewTopic, shutdown_signal};
 use tidelog_records::{RecordPart, SchemaChoice, json::open_brackets};
 use tidelog_types::Compression;
-use tokio::{select, sync::mpsc::Receiver};
+use tokio::select;
 
 use self::{
     encoder::Encoder,
-    input::{Chunk, ParseOptions},
+    input::{Chunk, Chunks, ParseOptions},
 };
 use crate::{
     cluster_connection::connect,
@@ -45,8 +48,10 @@ Examples:
   tidelog produce orders orders.jsonl --schema-registry http://localhost:8081
   tidelog consume a -o json | tidelog produce b --input json --keep-partitions";
 
-/// The maximum number of input chunks combined into one write.
-const CHUNKS_MAX: usize = 4;
+/// How much of a file stays in memory after its check, so that it isn't encoded again.
+const CHECKED_BYTES_MAX: usize = 128 << 20;
+/// The allocator keeps smaller blocks, so that the kernel doesn't clear new pages for each batch.
+pub(crate) const REUSED_BLOCK_BYTES: i32 = 16 << 20;
 /// The minimum interval between checks of whether unreachable partitions are back.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -149,6 +154,7 @@ pub(crate) async fn run(args: &ProduceArgs) -> Result<(), Failure> {
     if args.keep_partitions && args.input != Input::Json {
         return Err(Failure::new(Exit::Usage, "--keep-partitions requires --input json"));
     }
+    heap_trim::release_large_blocks(REUSED_BLOCK_BYTES);
     let named = args.registry.codec(&args.brokers)?;
     let mut cluster = connect(&args.brokers).await?;
     let names_schema = RecordPart::BOTH.into_iter().any(|part| args.schema(part).is_explicit());
@@ -157,14 +163,17 @@ pub(crate) async fn run(args: &ProduceArgs) -> Result<(), Failure> {
     let (writer, partitioner) = open(args, cluster).await?;
     let rules = ParseOptions {
         input: args.input,
-        key_separator: args.key_separator.clone(),
+        key_separator: args.key_separator.as_ref().map(|text| Finder::new(text).into_owned()),
         null: args.null.clone(),
         kept_partitions: args.keep_partitions.then_some(partitioner.partitions.len()),
         prefers_decoded: RecordPart::BOTH.map(|part| args.schema(part).is_explicit()),
+        skipped_lines: 0,
     };
     let mut producer = Producer::new(args, writer, partitioner, encoder);
-    producer.check_file(rules.clone()).await.map_err(|it| producer.with_progress_tip(it))?;
-    let chunks = input::read(args.file.as_deref(), rules)?;
+    let checked =
+        producer.check_file(rules.clone()).await.map_err(|it| producer.with_progress_tip(it))?;
+    let skipped_lines = checked.last().map_or(0, |chunks| last_line(chunks));
+    let chunks = input::read(args.file.as_deref(), ParseOptions { skipped_lines, ..rules })?;
     let is_typed = args.file.is_none() && io::stdin().is_terminal();
     if is_typed {
         note("each line is a record; Ctrl-D ends the input");
@@ -174,13 +183,18 @@ pub(crate) async fn run(args: &ProduceArgs) -> Result<(), Failure> {
             note(""); // start a new line after the terminal's `^C`
         }
     })?;
-    let done = producer.write_all(chunks).await;
-    let written = &producer.writer.written;
+    let done = producer.write_all(checked, chunks).await;
+    let produced = Produced::new(&args.topic, &producer.writer.written);
     match args.output {
-        Output::Table => output::text(&summary::to_text(&args.topic, written))?,
-        Output::Json => output::json(&report::to_json(&args.topic, written))?,
+        Output::Table => output::text(&summary::to_text(&produced))?,
+        Output::Json => output::json(&produced)?,
     }
     done
+}
+
+fn last_line(chunks: &[Chunk]) -> u64 {
+    let last = chunks.last().and_then(|chunk| chunk.last());
+    last.map_or(0, |record| record.line + record.further_lines)
 }
 
 impl ProduceArgs {
@@ -248,76 +262,91 @@ impl<'a> Producer<'a> {
     }
 
     /// Encodes a file without writing it, so that nothing is written if a record doesn't fit its
-    /// schema. A pipe can be read only once.
-    async fn check_file(&mut self, rules: ParseOptions) -> Result<(), Failure> {
+    /// schema. A pipe can be read only once. Returns the file's beginning, prepared for its writes.
+    async fn check_file(&mut self, rules: ParseOptions) -> Result<Vec<Vec<Chunk>>, Failure> {
+        let mut checked = Vec::new();
         let file = self.args.file.as_deref().filter(|it| *it != Path::new("-") && it.is_file());
         if file.is_none() || self.encoder.is_none() {
-            return Ok(());
+            return Ok(checked);
         }
-        let mut chunks = input::read(file, rules)?;
-        while self.encoder.as_ref().is_some_and(|encoder| !encoder.is_idle())
-            && let Some(chunk) = chunks.recv().await
-        {
-            self.prepare(&mut chunk?).await?;
+        let mut input = input::read(file, rules)?;
+        let mut bytes = 0;
+        while self.encoder.as_ref().is_some_and(|encoder| !encoder.is_idle()) {
+            let mut chunks = input.next().await?;
+            if chunks.is_empty() {
+                break;
+            }
+            self.prepare(&mut chunks).await?;
+            bytes += chunks.iter().map(|chunk| input::memory_bytes(chunk)).sum::<usize>();
+            if bytes <= CHECKED_BYTES_MAX {
+                checked.push(chunks);
+            }
         }
-        Ok(())
+        Ok(checked)
     }
 
-    /// Writes input chunks as they arrive, until the input ends.
-    async fn write_all(&mut self, mut chunks: Receiver<Chunk>) -> Result<(), Failure> {
+    /// Writes the checked chunks, and then the others as they arrive, until the input ends.
+    async fn write_all(
+        &mut self,
+        checked: Vec<Vec<Chunk>>,
+        mut input: Chunks,
+    ) -> Result<(), Failure> {
+        for chunks in checked {
+            if shutdown_signal::is_requested() {
+                return Err(Failure::Silent(Exit::Interrupted));
+            }
+            self.write(chunks).await?;
+        }
         loop {
-            let first = select! {
+            let read = select! {
                 biased;
                 () = shutdown_signal::requested() => return Err(Failure::Silent(Exit::Interrupted)),
-                piece = chunks.recv() => piece,
+                read = input.next() => read,
             };
-            let Some(first) = first else { return Ok(()) };
-            let mut records = first.map_err(|failure| self.with_progress_tip(failure))?;
-            let mut failure = None;
-            for _ in 1..CHUNKS_MAX {
-                match chunks.try_recv() {
-                    Ok(Ok(more)) => records.extend(more),
-                    Ok(Err(bad)) => failure = Some(bad),
-                    Err(_) => break,
-                }
+            let mut chunks = read.map_err(|failure| self.with_progress_tip(failure))?;
+            if chunks.is_empty() {
+                return Ok(());
             }
-            self.write(records).await?;
-            if let Some(failure) = failure {
-                return Err(self.with_progress_tip(failure));
-            }
+            self.prepare(&mut chunks).await.map_err(|failure| self.with_progress_tip(failure))?;
+            self.write(chunks).await?;
         }
     }
 
     /// Applies the flags and the schemas to records.
-    async fn prepare(&mut self, records: &mut [NewRecord]) -> Result<(), Failure> {
+    async fn prepare(&mut self, chunks: &mut [Chunk]) -> Result<(), Failure> {
         let own = self.args.headers.iter();
         let own: Vec<_> =
             own.map(|(name, value)| (name.clone(), Some(value.clone().into_bytes()))).collect();
-        for record in &mut *records {
-            self.note_if_split(record);
-            record.headers.extend(own.iter().cloned());
-            if let Some(key) = &self.args.key {
-                record.key = Some(key.clone().into_bytes());
+        let key = self.args.key.clone().map(Bytes::from);
+        for records in chunks {
+            for record in &mut *records {
+                self.note_if_split(record);
+                record.headers.extend_from_slice(&own);
+                if key.is_some() {
+                    record.key.clone_from(&key);
+                }
+            }
+            if let Some(encoder) = &mut self.encoder {
+                encoder.encode(records).await?;
             }
         }
-        match &mut self.encoder {
-            Some(encoder) => encoder.encode(records).await,
-            None => Ok(()),
-        }
+        Ok(())
     }
 
-    async fn write(&mut self, mut records: Vec<NewRecord>) -> Result<(), Failure> {
-        self.prepare(&mut records).await.map_err(|failure| self.with_progress_tip(failure))?;
-        for record in &mut records {
-            if let Some(source) = record.partition.take_if(|_| !self.args.keep_partitions) {
-                self.note_if_moved(record, source);
+    /// Writes prepared records.
+    async fn write(&mut self, mut chunks: Vec<Chunk>) -> Result<(), Failure> {
+        self.last_line = last_line(&chunks);
+        if self.args.input == Input::Json && !self.args.keep_partitions {
+            for record in chunks.iter_mut().flatten() {
+                if let Some(source) = record.partition.take() {
+                    self.note_if_moved(record, source);
+                }
             }
-            self.last_line = record.line + record.further_lines;
         }
-        if self.args.partition.is_none() && records.iter().any(|record| record.key.is_none()) {
+        if self.args.partition.is_none() && chunks.iter().flatten().any(|it| it.key.is_none()) {
             self.refresh_reachable().await;
         }
-        let queues = self.partitioner.assign(records, now_ms());
+        let queues = self.partitioner.assign(chunks.into_iter().flatten(), now_ms());
         let file = self.args.file.as_deref().filter(|file| *file != Path::new("-"));
         let file = file.filter(|_| self.args.input != Input::Whole);
         let file = file.map(|file| file.display().to_string());

@@ -17,8 +17,9 @@ use super::*;
 async fn keyless_records_go_to_a_reachable_partition() {
     let ((first, first_port), (second, second_port)) = (bind().await, bind().await);
     let metadata_bytes = encoded(&metadata(&[first_port, second_port], &[1, 2]), METADATA_VERSION);
-    let written = TopicProduceResponse::default()
-        .with_partition_responses(vec![PartitionProduceResponse::default()]);
+    let written = TopicProduceResponse::default().with_partition_responses(
+        [0, 1].map(|it| PartitionProduceResponse::default().with_index(it)).into(),
+    );
     let written = ProduceResponse::default().with_responses(vec![written]);
     let written = encoded(&written, PRODUCE_VERSION);
     let script: Script = Arc::new(move |key| match key {
@@ -42,11 +43,11 @@ async fn keyless_records_go_to_a_reachable_partition() {
     while !producer.writer.has_closed_connection() {
         yield_now().await;
     }
-    producer.write(vec![NewRecord::default()]).await.expect("partition 0 takes it");
+    producer.write(vec![vec![NewRecord::default()]]).await.expect("partition 0 takes it");
     assert_eq!(producer.writer.written.keys().collect::<Vec<_>>(), [&0]);
 
     let _second = ScriptedBroker::start(second.listen(8).expect("its port"), script);
     producer.recheck_at = Instant::now();
-    producer.write(vec![NewRecord::default()]).await.expect("a partition takes it");
+    producer.write(vec![vec![NewRecord::default()]]).await.expect("a partition takes it");
     assert!(!producer.partitioner.has_unreachable(), "it is back");
 }

@@ -12,6 +12,7 @@ use tidelog_admin::{
     },
     offset_argument::Position,
     offset_lookup::{Isolation, OffsetRange},
+    produce::now_ms,
     text::count,
 };
 use tidelog_protocol::batch::record_iterator::KeyedRecord;
@@ -45,6 +46,8 @@ const DECODED_RECORDS_MAX: usize = 1024;
 const DECODED_BYTES_MAX: u64 = 512 << 10;
 /// The delay between a tail's fetches, so that it doesn't wake up for every record.
 const TAIL_DELAY: Duration = Duration::from_millis(200);
+/// A tail takes a record's timestamp for the time of its write if it is at most this old.
+const RECENT_MS_MAX: i64 = 5000;
 /// How often a tail checks for new partitions.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) const RECORDS_PER_PAGE: i64 = 50;
@@ -109,6 +112,25 @@ impl Span {
     }
 }
 
+/// What orders the records of different partitions. Only a tail needs more than the first field.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct RecordTime {
+    time_ms: i64,
+    timestamp_ms: i64,
+    /// The offset minus the partition's end. A producer may give a whole burst one timestamp.
+    from_end: i64,
+}
+
+impl RecordTime {
+    /// A new record belongs at the top of a tail, whatever its timestamp. But the order in which a
+    /// burst's partitions arrive says nothing.
+    fn in_tail(timestamp_ms: i64, from_end: i64, arrival_ms: i64) -> RecordTime {
+        let is_recent = (arrival_ms - RECENT_MS_MAX..=arrival_ms).contains(&timestamp_ms);
+        let time_ms = if is_recent { timestamp_ms } else { arrival_ms };
+        RecordTime { time_ms, timestamp_ms, from_end }
+    }
+}
+
 /// A running scan. Dropping it stops it.
 pub(crate) struct Scan {
     topic: String,
@@ -121,7 +143,7 @@ pub(crate) struct Scan {
     lacks_registry: bool,
     /// The number of records that didn't match and could not be decoded, and the first reason.
     undecoded: Option<(u64, String)>,
-    selection: Selection<RecordExcerpt>,
+    selection: Selection<RecordExcerpt, RecordTime>,
     spans: BTreeMap<i32, Span>,
     /// The partitions that end at an open transaction.
     blocked: Option<String>,
@@ -253,11 +275,12 @@ impl Scan {
             self.error = Some(PageError::new(StatusCode::FORBIDDEN, message, "log in again"));
         }
         self.reader.notes.truncate(NOTES_MAX);
+        let arrival_ms = now_ms();
         while self.is_running()
             && let chunks = self.next_chunks()
             && !chunks.is_empty()
         {
-            self.offer(chunks).await;
+            self.offer(chunks, arrival_ms).await;
             // A small response may decompress to gigabytes, and other pages share this thread.
             yield_now().await;
         }
@@ -295,20 +318,25 @@ impl Scan {
         chunks
     }
 
-    async fn offer(&mut self, chunks: Vec<Chunk>) {
-        let (mut sources, mut records) = (Vec::new(), Vec::new());
+    async fn offer(&mut self, chunks: Vec<Chunk>, arrival_ms: i64) {
+        let count = chunks.iter().map(|chunk| chunk.records.len()).sum();
+        let (mut sources, mut records) = (Vec::with_capacity(count), Vec::with_capacity(count));
         for chunk in chunks {
             records.extend(chunk.records);
-            sources.resize(records.len(), (chunk.partition, chunk.mark));
+            sources.resize(records.len(), (chunk.partition, chunk.mark, chunk.log_end));
         }
         let batch = (self.topic.as_str(), &records[..]);
         decode_each(self.schemas.as_deref(), self.formats, batch, |index, record| {
-            let ((partition, mark), info) = (sources[index], &record.raw.info);
-            let (time, bytes_max) = match self.kind {
-                // A new record belongs at the top, whatever its timestamp.
-                ScanKind::Tail => (self.read_records, LISTED_BYTES_MAX),
-                ScanKind::Single(_) => (0, SINGLE_BYTES_MAX),
-                ScanKind::Newest | ScanKind::From(_) => (info.timestamp_ms, LISTED_BYTES_MAX),
+            let ((partition, mark, log_end), info) = (sources[index], &record.raw.info);
+            let time = match self.kind {
+                ScanKind::Tail => {
+                    RecordTime::in_tail(info.timestamp_ms, info.offset.0 - log_end, arrival_ms)
+                }
+                _ => RecordTime { time_ms: info.timestamp_ms, ..RecordTime::default() },
+            };
+            let bytes_max = match self.kind {
+                ScanKind::Single(_) => SINGLE_BYTES_MAX,
+                _ => LISTED_BYTES_MAX,
             };
             let matched = || {
                 self.read_records += 1;
@@ -392,5 +420,31 @@ impl Scan {
             ]);
         }
         notes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tail_shows_the_end_of_a_burst_whichever_partition_arrives_last() {
+        const NOW_MS: i64 = 1_000_000;
+        // The timestamp of a burst's first record, and the milliseconds between its records.
+        for (first_ms, step_ms) in [(NOW_MS - 100, 1), (NOW_MS - 100, 0), (0, 1), (2 * NOW_MS, 0)] {
+            let mut selection = Selection::new(Keep::Latest, 3);
+            for partition in 0..3 {
+                for offset in 0..10 {
+                    let number = 3 * offset + i64::from(partition);
+                    let time =
+                        RecordTime::in_tail(first_ms + step_ms * number, offset - 10, NOW_MS);
+                    selection.offer((time, partition, offset), || Some(number));
+                }
+            }
+            let old = RecordTime::in_tail(0, -1, NOW_MS + 1);
+            let burst = Vec::from_iter(selection.records().iter().map(|it| *it.2));
+            selection.offer((old, 0, 10), || Some(30));
+            assert_eq!((burst, *selection.records()[0].2), (vec![29, 28, 27], 30));
+        }
     }
 }

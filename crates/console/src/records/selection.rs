@@ -12,22 +12,22 @@ pub(super) enum Keep {
 }
 
 /// A record's place on a page: its time, its partition and its offset.
-type Rank = (i64, i32, i64);
+type Rank<Time> = (Time, i32, i64);
 
 /// The best records so far.
-pub(super) struct Selection<T> {
+pub(super) struct Selection<T, Time = i64> {
     keep: Keep,
     capacity: usize,
-    kept: BTreeMap<Rank, T>,
+    kept: BTreeMap<Rank<Time>, T>,
     /// The highest time so far in each partition. Ranking by it keeps a partition in offset order,
     /// whatever timestamps its producers chose.
-    times: BTreeMap<i32, i64>,
+    times: BTreeMap<i32, Time>,
     /// The partitions with records that don't fit, and the offset at which the next page adjoins.
     pub deferred: BTreeMap<i32, i64>,
 }
 
-impl<T> Selection<T> {
-    pub fn new(keep: Keep, capacity: usize) -> Selection<T> {
+impl<T, Time: Ord + Copy> Selection<T, Time> {
+    pub fn new(keep: Keep, capacity: usize) -> Selection<T, Time> {
         let (kept, times, deferred) = Default::default();
         Selection { keep, capacity, kept, times, deferred }
     }
@@ -36,7 +36,7 @@ impl<T> Selection<T> {
     /// Returns a partition that need not be read any further.
     pub fn offer(
         &mut self,
-        (time, partition, offset): Rank,
+        (time, partition, offset): Rank<Time>,
         matched: impl FnOnce() -> Option<T>,
     ) -> Option<i32> {
         let time = self.times.entry(partition).and_modify(|it| *it = time.max(*it)).or_insert(time);
@@ -57,7 +57,7 @@ impl<T> Selection<T> {
         }
     }
 
-    fn defer(&mut self, (_, partition, offset): Rank) -> i32 {
+    fn defer(&mut self, (_, partition, offset): Rank<Time>) -> i32 {
         self.deferred.entry(partition).and_modify(|it| *it = offset.min(*it)).or_insert(offset);
         partition
     }

@@ -138,6 +138,20 @@ fn a_line_that_is_too_long_ends_it_and_every_line_is_accounted_for() {
 }
 
 #[test]
+fn batches_in_flight_keep_their_order_up_to_a_line_that_no_request_can_hold() {
+    let node = Node::start(Options::default().set("socket.request.max.bytes", "2097152"));
+    succeeds(&node, &["topic", "create", "t", "--partitions", "3"], "");
+    let dir = tempfile::tempdir().expect("a folder");
+    let file = dir.path().join("f");
+    let before: String = (1..=8000).map(|line| format!("{line:01000}\n")).collect();
+    fs::write(&file, format!("{before}{}\nafter\n", "x".repeat(3 << 20))).expect("a file");
+    let stderr_text = fails(&node, 1, &["produce", "t", file.to_str().expect("a plain path")], "");
+    assert!(stderr_text.contains("line 8001: the record is too large"), "{stderr_text}");
+    assert!(stderr_text.contains("lines 1 to 8000 are in the topic; no other"), "{stderr_text}");
+    assert!(succeeds(&node, &["consume", "t"], "") == before, "the lines differ");
+}
+
+#[test]
 fn every_line_is_produced_once_although_the_node_is_killed() {
     let mut node = Node::start(Options::default().expect_torn_tails());
     succeeds(&node, &["topic", "create", "once", "-p", "2"], "");
