@@ -5,7 +5,7 @@ use std::hint::black_box;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use tidelog_protocol::batch::{
     builder::BatchBuilder,
-    record_iterator::first_at_or_after,
+    record_iterator::RecordFinder,
     validation::{BatchRules, TimestampType, validate},
 };
 use tidelog_types::Offset;
@@ -45,7 +45,8 @@ fn record_batch(criterion: &mut Criterion) {
     group.throughput(Throughput::Elements(1000));
     let entry = validate(batch, &rules(TimestampType::CreateTime)).expect("lawful");
     group.bench_function("walk 1000 records", |bencher| {
-        let first = |entry| first_at_or_after(entry, Offset(0), 1000, 1 << 20);
+        let first =
+            |entry| RecordFinder::default().first_at_or_after(entry, Offset(0), 1000, 1 << 20);
         bencher.iter(|| first(black_box(&entry)).expect("lawful"));
     });
 }

@@ -229,6 +229,7 @@ impl Broker {
             streams_topics: Default::default(),
             pattern_turn: Arc::new(Semaphore::new(1)),
             large_responses: LargeResponses::new(settings.net.queued_bytes()),
+            oversized_requests: Mutex::default(),
             pattern_refreshes: Arc::new(Semaphore::new(PATTERN_REFRESHES_MAX)),
             transaction_coordinator,
             transactions,

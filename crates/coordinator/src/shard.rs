@@ -302,7 +302,7 @@ impl GroupShard {
                 planned.with_reply(id, GroupResponse::PatternUpdated)
             }
             GroupRequest::DescribeModern(kind, group_id) => {
-                let described = self.existing(*kind, group_id).map(|group| group.described());
+                let described = self.find(*kind, group_id).map(|group| group.described());
                 self.respond(id, GroupResponse::DescribeModern(described))
             }
             GroupRequest::StreamsHeartbeat(request) => {

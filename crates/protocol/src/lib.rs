@@ -19,6 +19,7 @@ pub mod error;
 pub mod extensions;
 pub mod fetch;
 pub mod frame;
+pub mod group_responses;
 pub mod header;
 pub mod leader_hint;
 pub mod newest_requests;

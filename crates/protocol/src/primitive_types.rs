@@ -310,6 +310,8 @@ pub(crate) trait Writer {
 }
 
 impl Writer for Vec<u8> {
+    // Most callers write a few bytes, which then need no call of `memcpy`.
+    #[inline(always)]
     fn raw(&mut self, bytes: &[u8]) {
         self.extend_from_slice(bytes);
     }

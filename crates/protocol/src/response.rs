@@ -37,10 +37,10 @@ pub fn encode<R: Encodable>(
 ///
 /// # Errors
 /// As [`encode`].
-pub fn encode_each<'a, T, R: Encodable>(
+pub fn encode_each<T, R: Encodable>(
     request: &RequestHeader,
-    items: &'a [T],
-    mut result_of: impl FnMut(&'a T, usize) -> R,
+    items: impl ExactSizeIterator<Item = T>,
+    mut result_of: impl FnMut(T, usize) -> R,
 ) -> Result<Outgoing, EncodeError> {
     let (api, version) = (request.api_key, request.api_version);
     let mut frame = begin_frame(api, version, request.correlation_id, 0);

@@ -190,7 +190,7 @@ impl Group {
                     group_id,
                     member_id: None,
                     member_epoch: -1,
-                    partitions: Some(vec![(TOPIC.to_owned(), 0)]),
+                    partitions: Some(vec![(TOPIC.into(), 0)]),
                     require_stable: true,
                 };
                 (RequestKind::Read { least: self.committed }, GroupRequest::FetchOffsets(read))

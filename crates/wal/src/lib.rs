@@ -138,7 +138,10 @@ pub use interface::{
 };
 pub use shared::{
     cleanup_reports::{BacklogCause, BlockedRetention, CompactionBacklog},
-    cold_read::{ColdRead, ColdReply, ReadDone, SearchDone, SendDone, SendableBatches},
+    cold_read::{
+        CandidateBatches, ColdRead, ColdReply, LogSearch, ReadDone, SearchDone, SearchTarget,
+        SendDone, SendableBatches,
+    },
     memory_reservations::{Reservation, ReserveTicket},
     repair_job::{RepairDone, RepairError},
 };

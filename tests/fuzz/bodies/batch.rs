@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use tidelog_protocol::batch::{
     compression::Decompressor,
-    record_iterator::{Records, first_at_or_after, with_max_timestamp},
+    record_iterator::{RecordFinder, Records},
     validation::{self, BatchRules, TimestampType, validate},
 };
 use tidelog_types::{BATCH_HEADER_LEN, Entry, Offset};
@@ -86,8 +86,9 @@ fn walk(entry: &Entry) {
     let count = records.take_while(Result::is_ok).count();
     assert!(count <= entry.batch_header().records_count.max(0) as usize, "{count} records");
     let answers = peak_of(|| {
-        let first = first_at_or_after(entry, Offset::ZERO, NOW_MS, OPENED_BYTES_MAX);
-        (first, with_max_timestamp(entry, Offset::ZERO, OPENED_BYTES_MAX))
+        let mut finder = RecordFinder::default();
+        let first = finder.first_at_or_after(entry, Offset::ZERO, NOW_MS, OPENED_BYTES_MAX);
+        (first, finder.with_max_timestamp(entry, Offset::ZERO, OPENED_BYTES_MAX))
     });
     assert!(answers.1 <= OPENED_MEMORY_MAX, "{} bytes to search", answers.1);
 }

@@ -16,7 +16,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use kafka_protocol::protocol::StrBytes;
-use tidelog_base::lock;
+use tidelog_base::{LogThrottle, lock};
 use tidelog_metadata::{
     MetadataImage,
     record::{Endpoint, PartitionRegistration},
@@ -114,6 +114,8 @@ pub struct Broker {
     /// Bounds the tasks that resolve a pattern without a waiting client.
     pub(crate) pattern_refreshes: Arc<Semaphore>,
     pub(crate) large_responses: LargeResponses,
+    /// Limits the log lines about requests that exceed a limit of their API.
+    pub(crate) oversized_requests: Mutex<LogThrottle>,
     pub(crate) transaction_coordinator: TransactionCoordinator,
     pub(crate) transactions: Arc<Transactions>,
     /// `None` on a node without a store, as is `backups`.

@@ -2,13 +2,14 @@
 //! API's handler.
 
 use std::{
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use kafka_protocol::messages as codec;
+use tidelog_base::lock;
 use tidelog_net::request_handler_trait::{CloseReason, ConnectionInfo, Handled, Phase, Service};
 use tidelog_peers::ClientRequest;
 use tidelog_protocol::{ApiKey, RequestError, header::decode_request_header, request};
@@ -16,7 +17,7 @@ use tidelog_types::{
     Identity,
     acl::{AclOperation, Resource},
 };
-use tracing::debug;
+use tracing::{debug, info};
 
 use super::{
     access::{change_audit::AuditedRequest, cluster_refusals::refuse, throttling},
@@ -90,9 +91,28 @@ impl Service for BrokerService {
         match dispatch(&self.0, client, frame, now) {
             Ok(handled) => handled,
             Err(error) => {
-                debug!(peer = %connection.peer, %error, "closing a connection");
+                log_refusal(&self.0, connection.peer, &error, now);
                 Handled::Close(close_reason(&error))
             }
+        }
+    }
+}
+
+/// Logs why a request closes its connection. A client whose valid request exceeds a limit gets no
+/// error code, so only this line can explain it.
+fn log_refusal(broker: &Broker, peer: SocketAddr, error: &RequestError, now: Instant) {
+    match error {
+        RequestError::TooMany { .. }
+        | RequestError::TooLarge { .. }
+        | RequestError::TooCostly { .. } => {
+            let Some(suppressed) = lock(&broker.oversized_requests).should_log(now) else { return };
+            info!(
+                %peer, %error, suppressed,
+                "refused a request that is too large; make the client send smaller requests"
+            );
+        }
+        RequestError::NotServed { .. } | RequestError::Malformed(_) => {
+            debug!(%peer, %error, "closing a connection");
         }
     }
 }

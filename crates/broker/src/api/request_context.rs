@@ -299,7 +299,9 @@ impl RequestContext {
 
     /// Counts an error code in the response, and returns its wire value.
     pub fn error(&self, metrics: &BrokerMetrics, code: ErrorCode) -> i16 {
-        metrics.api(self.header.api_key).error(code);
+        if code != ErrorCode::None {
+            metrics.api(self.header.api_key).error(code);
+        }
         code.code()
     }
 }

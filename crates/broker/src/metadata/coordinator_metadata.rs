@@ -55,7 +55,7 @@ impl ClusterMetadata for CoordinatorMetadata {
     }
 
     fn mirrored(&self, topic: &str, partition: i32) -> Option<MirroredPartition> {
-        let mirrors = Some(self.image.mirrors()).filter(|it| it.topics().next().is_some())?;
+        let mirrors = Some(self.image.mirrors()).filter(|it| it.has_topics())?;
         let topic_id = self.image.topics().get(topic)?.topic_id();
         let topic = mirrors.topic(topic_id)?;
         let mirror = topic.mirror.as_deref().and_then(|name| mirrors.get(name));

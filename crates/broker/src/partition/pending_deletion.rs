@@ -13,7 +13,7 @@ use std::{
 };
 
 use tidelog_base::lock;
-use tidelog_protocol::batch::record_iterator::first_at_or_after;
+use tidelog_protocol::batch::record_iterator::RecordFinder;
 use tidelog_replica::{
     StableRange,
     pending_deletion::{DeletionCheck, PendingDeletion},
@@ -245,7 +245,7 @@ fn first_record_of(batch: &Entry, from: Offset) -> Option<Offset> {
     if header.records_count > header.last_offset_delta {
         return Some(first_offset);
     }
-    match first_at_or_after(batch, from, i64::MIN, DECOMPRESSED_BYTES_MAX) {
+    match RecordFinder::default().first_at_or_after(batch, from, i64::MIN, DECOMPRESSED_BYTES_MAX) {
         Ok(record) => record.map(|record| record.offset),
         Err(_) => Some(first_offset),
     }

@@ -1,14 +1,23 @@
-//! Searches one partition by timestamp, in both tiers, for ListOffsets and share groups.
+//! Searches partitions by timestamp, in both tiers, for ListOffsets and share groups.
 //!
 //! The remote log's indexes or the WAL's reader thread find candidate batches, and the record
 //! walker decompresses them. If none has the record, the search continues after them.
+//!
+//! Waking a thread takes longer than searching a small partition. So searches run in rounds, and
+//! each thread handles a whole round at once.
 
-use std::{ops::Range, sync::Arc};
+use std::{
+    collections::VecDeque,
+    ops::Range,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
-use tidelog_protocol::batch::record_iterator::{RecordInfo, first_at_or_after, with_max_timestamp};
+use futures_util::FutureExt as _;
+use tidelog_protocol::batch::record_iterator::{RecordFinder, RecordInfo};
 use tidelog_remote::Block;
-use tidelog_types::{Entry, ErrorCode, LeaderEpoch, Offset};
-use tidelog_wal::{ColdReply, ReadError};
+use tidelog_types::{Compression, Entry, ErrorCode, LeaderEpoch, Offset};
+use tidelog_wal::{CandidateBatches, ColdReply, ReadError, SearchTarget};
 use tokio::sync::oneshot;
 
 use super::{Partition, error_codes, replica_manager::Topic};
@@ -20,8 +29,18 @@ use crate::{
     remote_store::RemoteError,
 };
 
-/// The total size of the small batches that a search processes at once.
-const BATCHES_BYTES: usize = 1 << 20;
+/// The size of the batches after which a round starts no further search.
+const ROUND_BYTES: usize = 1 << 20;
+/// The number of searches in the first round, and the most in any round.
+const FIRST_ROUND_SEARCHES: usize = 32;
+const ROUND_SEARCHES_MAX: usize = 512;
+/// The time after which a round starts no further scan, so that other clients get their turn.
+const ROUND_SCAN_TIME: Duration = Duration::from_millis(5);
+
+/// The result of a search.
+pub(crate) type SearchResult = Result<TimestampAndOffset, ErrorCode>;
+/// The outcomes of a round's first searches, of which there is at least one.
+type RoundSteps = Vec<Result<SearchStep, ErrorCode>>;
 
 /// An offset with its record's timestamp and leader epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,15 +63,6 @@ impl TimestampAndOffset {
             leader_epoch,
         }
     }
-}
-
-/// The record that a search looks for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SearchTarget {
-    /// The first record with this timestamp or a later one.
-    AtOrAfter(i64),
-    /// The record with the largest timestamp; the first one if several have it (KIP-734).
-    MaxTimestamp,
 }
 
 /// A timestamp search over a range of a partition's records.
@@ -82,7 +92,7 @@ pub(crate) struct NewLeaderBound {
 }
 
 impl NewLeaderBound {
-    fn check(self, result: TimestampAndOffset) -> Result<TimestampAndOffset, ErrorCode> {
+    fn check(self, result: TimestampAndOffset) -> SearchResult {
         if (0..self.readable_end.0).contains(&result.offset) {
             Ok(result)
         } else {
@@ -101,10 +111,77 @@ enum SearchStep {
 /// Receives candidate batches from the reader thread and scans them. Skips the work if the client
 /// has disconnected.
 struct SearchReply {
-    sender: oneshot::Sender<Result<SearchStep, ErrorCode>>,
+    sender: oneshot::Sender<RoundSteps>,
     walker: RecordWalker,
     permit: WalkerPermit,
-    search: Search,
+    searches: Vec<Search>,
+}
+
+/// Runs searches, and stores each result at the search's index in `results`. Dropping the future
+/// cancels the unfinished ones.
+pub(crate) async fn run_searches(
+    mut queue: VecDeque<(usize, Search)>,
+    walker: &RecordWalker,
+    results: &mut [SearchResult],
+) {
+    let mut round_len = FIRST_ROUND_SEARCHES;
+    while let Some((index, first)) = queue.front_mut() {
+        let Ok(block) = first.next_remote_block().await else {
+            results[*index] = Err(ErrorCode::KafkaStorageError);
+            queue.pop_front();
+            continue;
+        };
+        let mut round = vec![first.clone()];
+        if block.is_none() {
+            for (_, search) in queue.iter_mut().take(round_len).skip(1) {
+                // A search that needs the remote store starts a later round.
+                let Some(Ok(None)) = search.next_remote_block().now_or_never() else { break };
+                round.push(search.clone());
+            }
+        }
+        let steps = run_round(round, block, walker).await;
+        // Large batches end a round early, and the rest of it was prepared in vain.
+        round_len = ROUND_SEARCHES_MAX.min(2 * steps.len());
+        let stepped = Vec::from_iter(queue.drain(..steps.len()).zip(steps));
+        for ((index, search), step) in stepped {
+            match step {
+                _ if search.is_overtaken() => queue.push_front((index, search)),
+                Ok(SearchStep::Continue(next)) => queue.push_front((index, next)),
+                Ok(SearchStep::Found(found)) => {
+                    results[index] =
+                        search.new_leader_bound.map_or(Ok(found), |it| it.check(found));
+                }
+                Err(code) => results[index] = Err(code),
+            }
+        }
+    }
+}
+
+/// Scans the remote block of a single search, or else the searches' local candidate batches.
+async fn run_round(
+    searches: Vec<Search>,
+    block: Option<Arc<Block>>,
+    walker: &RecordWalker,
+) -> RoundSteps {
+    // Reserve memory for the batches before reading them, so that no read is wasted.
+    let batch_bytes_max = searches.iter().map(|search| search.batch_bytes_max).max();
+    let earlier_bytes = if searches.len() > 1 { ROUND_BYTES } else { 0 };
+    let bytes = earlier_bytes + batch_bytes_max.unwrap_or(0).max(ROUND_BYTES);
+    let permit = walker.reserve(bytes).await;
+    let (sender, steps) = oneshot::channel();
+    let reply = Box::new(SearchReply { sender, walker: walker.clone(), permit, searches });
+    let first = &reply.searches[0];
+    if let Some(block) = block {
+        let batches = block.read(first.from..first.upper, usize::MAX, true);
+        reply.done(Ok(vec![Ok(batches)]));
+    } else {
+        let log = first.partition.log().clone();
+        let in_log = |it: &Search| it.partition.log().search(it.target, it.from..it.upper);
+        let searches = reply.searches.iter().map(in_log).collect();
+        log.run_searches(searches, ROUND_BYTES, reply);
+    }
+    // The channel closes if a thread has exited or the log is closing.
+    steps.await.unwrap_or_else(|_| vec![Err(ErrorCode::RequestTimedOut)])
 }
 
 impl Search {
@@ -129,35 +206,21 @@ impl Search {
     }
 
     /// Runs the search to completion. Dropping the future cancels it.
-    pub(crate) async fn run(
-        mut self,
-        walker: RecordWalker,
-    ) -> Result<TimestampAndOffset, ErrorCode> {
-        let bound = self.new_leader_bound;
-        loop {
-            let block = self.next_remote_block().await.or(Err(ErrorCode::KafkaStorageError))?;
-            self.is_remote = block.is_some();
-            // Reserve memory for the batches before reading them, so that no read is wasted.
-            let permit = walker.reserve(self.batch_bytes_max.max(BATCHES_BYTES)).await;
-            let (sender, step) = oneshot::channel();
-            self.clone().find_batches(block, sender, walker.clone(), permit);
-            // The channel closes if a thread has exited or the log is closing.
-            let step = step.await.unwrap_or(Err(ErrorCode::RequestTimedOut));
-            if !self.is_remote && self.partition.remote_reader_for(self.from).is_some() {
-                continue; // local retention has overtaken the search
-            }
-            match step? {
-                SearchStep::Found(result) => {
-                    return bound.map_or(Ok(result), |it| it.check(result));
-                }
-                SearchStep::Continue(search) => self = search,
-            }
-        }
+    pub(crate) async fn run(self, walker: &RecordWalker) -> SearchResult {
+        let mut results = [Err(ErrorCode::RequestTimedOut)];
+        run_searches(VecDeque::from([(0, self)]), walker, &mut results).await;
+        results[0]
+    }
+
+    /// Returns whether local retention has deleted records while the local log was searched.
+    fn is_overtaken(&self) -> bool {
+        !self.is_remote && self.partition.remote_reader_for(self.from).is_some()
     }
 
     /// Skips the remote blocks that can't have the record, and returns the first that may. Returns
     /// `None` once the search has reached the local log.
     async fn next_remote_block(&mut self) -> Result<Option<Arc<Block>>, RemoteError> {
+        self.is_remote = false;
         self.from = self.from.max(self.partition.log_start_offset());
         let Some(reader) = self.partition.remote_reader_for(self.from) else {
             return match self.from < self.partition.log().log_start_offset() && self.is_tiered() {
@@ -173,7 +236,8 @@ impl Search {
             }
         };
         self.from = reader.find_timestamp(self.from, timestamp_ms).await?;
-        match self.from < reader.local_start {
+        self.is_remote = self.from < reader.local_start;
+        match self.is_remote {
             true => reader.read(self.from).await.map(Some),
             false => Ok(None),
         }
@@ -183,43 +247,30 @@ impl Search {
         self.partition.tier_status().is_some()
     }
 
-    fn find_batches(
-        self,
-        block: Option<Arc<Block>>,
-        sender: oneshot::Sender<Result<SearchStep, ErrorCode>>,
-        walker: RecordWalker,
-        permit: WalkerPermit,
-    ) {
-        let log = self.partition.log().clone();
-        let Search { target, from, upper, .. } = self;
-        let done = Box::new(SearchReply { sender, walker, permit, search: self });
-        if let Some(block) = block {
-            return done.done(Ok(block.read(from..upper, usize::MAX, true)));
-        }
-        match target {
-            SearchTarget::AtOrAfter(timestamp_ms) => {
-                log.find_by_timestamp(timestamp_ms, from, upper, done);
-            }
-            SearchTarget::MaxTimestamp => log.find_max_timestamp(from, upper, done),
-        }
-    }
-
     /// Scans the batches' records until the target is found.
-    fn scan(self, batches: &[Entry]) -> SearchStep {
+    fn scan(self, batches: &[Entry], finder: &mut RecordFinder) -> SearchStep {
         match self.target {
-            SearchTarget::AtOrAfter(timestamp_ms) => self.scan_for_timestamp(timestamp_ms, batches),
-            SearchTarget::MaxTimestamp => self.scan_for_max_timestamp(batches),
+            SearchTarget::AtOrAfter(time_ms) => self.scan_for_timestamp(time_ms, batches, finder),
+            SearchTarget::MaxTimestamp => self.scan_for_max_timestamp(batches, finder),
         }
     }
 
-    fn scan_for_timestamp(self, timestamp_ms: i64, batches: &[Entry]) -> SearchStep {
+    fn scan_for_timestamp(
+        self,
+        timestamp_ms: i64,
+        batches: &[Entry],
+        finder: &mut RecordFinder,
+    ) -> SearchStep {
         for batch in batches {
             let found = match self.stamped(batch) {
                 Some(result) => Some(result).filter(|result| result.timestamp_ms >= timestamp_ms),
-                None => match first_at_or_after(batch, self.from, timestamp_ms, bytes_max(batch)) {
-                    Ok(record) => record.map(|record| TimestampAndOffset::of(batch, &record)),
-                    Err(_) => Some(self.start_of(batch)),
-                },
+                None => {
+                    match finder.first_at_or_after(batch, self.from, timestamp_ms, bytes_max(batch))
+                    {
+                        Ok(record) => record.map(|record| TimestampAndOffset::of(batch, &record)),
+                        Err(_) => Some(self.start_of(batch)),
+                    }
+                }
             };
             if let Some(result) = found {
                 return SearchStep::Found(result);
@@ -228,11 +279,11 @@ impl Search {
         self.continue_after(batches.last(), None)
     }
 
-    fn scan_for_max_timestamp(self, batches: &[Entry]) -> SearchStep {
+    fn scan_for_max_timestamp(self, batches: &[Entry], finder: &mut RecordFinder) -> SearchStep {
         let mut latest = self.before;
         for batch in batches {
             let found = self.stamped(batch).or_else(|| {
-                match with_max_timestamp(batch, self.from, bytes_max(batch)) {
+                match finder.with_max_timestamp(batch, self.from, bytes_max(batch)) {
                     Ok(record) => record.map(|record| TimestampAndOffset::of(batch, &record)),
                     Err(_) => Some(self.start_of(batch)),
                 }
@@ -294,21 +345,41 @@ fn bytes_max(batch: &Entry) -> usize {
     DECOMPRESSED_BYTES_MAX.max(batch.records.len())
 }
 
-impl ColdReply<Vec<Entry>> for SearchReply {
+/// Scans the candidate batches of a round's first searches.
+fn scan_round(searches: Vec<Search>, found: Vec<CandidateBatches>) -> RoundSteps {
+    let started = Instant::now();
+    let mut finder = RecordFinder::default();
+    let mut steps = Vec::with_capacity(found.len());
+    for (search, batches) in searches.into_iter().zip(found) {
+        steps.push(match batches {
+            Ok(batches) => Ok(search.scan(&batches, &mut finder)),
+            Err(error) => Err(error_codes::read(&error)),
+        });
+        if started.elapsed() >= ROUND_SCAN_TIME {
+            break;
+        }
+    }
+    steps
+}
+
+impl ColdReply<Vec<CandidateBatches>> for SearchReply {
     fn is_abandoned(&self) -> bool {
         self.sender.is_closed()
     }
 
-    fn done(self: Box<Self>, found: Result<Vec<Entry>, ReadError>) {
-        let SearchReply { sender, walker, permit, search } = *self;
-        // Send errors are ignored: the client may have disconnected.
-        match found {
-            Ok(batches) => walker.queue(permit, move || {
-                if !sender.is_closed() {
-                    let _ = sender.send(Ok(search.scan(&batches)));
-                }
-            }),
-            Err(error) => _ = sender.send(Err(error_codes::read(&error))),
-        }
+    fn done(self: Box<Self>, found: Result<Vec<CandidateBatches>, ReadError>) {
+        let SearchReply { sender, walker, permit, searches } = *self;
+        let found = found.unwrap_or_else(|error| vec![Err(error)]);
+        let is_plain =
+            |batch: &Entry| batch.batch_header().compression() == Some(Compression::None);
+        // The reader thread scans uncompressed records about as fast as it reads them.
+        let is_quick = !searches[0].is_remote && found.iter().flatten().flatten().all(is_plain);
+        let scan = move || {
+            // The client may have disconnected.
+            if !sender.is_closed() {
+                let _ = sender.send(scan_round(searches, found));
+            }
+        };
+        if is_quick { scan() } else { walker.queue(permit, scan) }
     }
 }

@@ -13,11 +13,12 @@ use tidelog_types::{
     group_config::{AutoOffsetReset, ReadFromStart},
     share_messages::{ShareSnapshot, ShareStateOperation},
 };
+use tidelog_wal::SearchTarget;
 use tokio::time::timeout;
 use tracing::{debug, warn};
 
 use super::{ShareGroups, dead_letters, led_partition::LedPartition};
-use crate::partition::timestamp_search::{Search, SearchTarget, TimestampAndOffset};
+use crate::partition::timestamp_search::{Search, TimestampAndOffset};
 
 /// How often an idle task checks whether it is still needed.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -124,7 +125,7 @@ async fn initial_offset(shares: &ShareGroups, led: &LedPartition) -> Result<Offs
             let topic = topic.ok_or(ErrorCode::UnknownTopicId)?;
             let target = SearchTarget::AtOrAfter(since_ms);
             let search = Search::new(&topic, &led.partition, target, start..end, None);
-            let found = search.run(shares.walker.clone()).await?;
+            let found = search.run(&shares.walker).await?;
             Ok(if found == TimestampAndOffset::NONE { end } else { Offset(found.offset) })
         }
     }

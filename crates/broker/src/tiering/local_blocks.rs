@@ -2,7 +2,7 @@
 
 use std::{mem, ops::Range};
 
-use tidelog_protocol::batch::record_iterator::with_max_timestamp;
+use tidelog_protocol::batch::record_iterator::RecordFinder;
 use tidelog_remote::ChunkBuilder;
 use tidelog_types::{Entry, Offset, transaction_messages::AbortedTransaction};
 use tidelog_wal::ReadError;
@@ -73,7 +73,8 @@ fn max_timestamp(entries: &[Entry]) -> i64 {
         let header = entry.batch_header();
         let bytes_max = DECOMPRESSED_BYTES_MAX.max(entry.records.len());
         if header.may_hide_max_timestamp()
-            && let Ok(Some(record)) = with_max_timestamp(entry, Offset::ZERO, bytes_max)
+            && let Ok(Some(record)) =
+                RecordFinder::default().with_max_timestamp(entry, Offset::ZERO, bytes_max)
         {
             return record.timestamp_ms;
         }

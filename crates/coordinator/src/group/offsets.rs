@@ -361,25 +361,40 @@ fn to_record(request: &CommitOffsets, offset: &OffsetToCommit, now: Now) -> Offs
 pub(crate) fn fetch(
     offsets: Option<&Offsets>,
     request: &FetchOffsets,
-    topic: &str,
+    topic: &Arc<str>,
     partition: i32,
 ) -> FetchedOffset {
-    if request.require_stable && offsets.is_some_and(|it| it.pending.contains(topic, partition)) {
-        let error_code = ErrorCode::UnstableOffsetCommit;
-        return FetchedOffset { error_code, ..fetched(topic, partition, None) };
-    }
-    fetched(topic, partition, offsets.and_then(|offsets| offsets.get(topic, partition)))
+    let value = offsets.and_then(|offsets| offsets.get(topic, partition));
+    fetch_value(offsets, request, topic, partition, value)
 }
 
-fn fetched(topic: &str, partition: i32, value: Option<&OffsetCommitValue>) -> FetchedOffset {
+/// Returns all committed offsets of a group, ordered by topic and partition.
+pub(crate) fn fetch_all(offsets: &Offsets, request: &FetchOffsets) -> Vec<FetchedOffset> {
+    let mut fetched = Vec::with_capacity(offsets.len());
+    for (topic, partition, value) in offsets.iter() {
+        fetched.push(fetch_value(Some(offsets), request, topic, partition, Some(value)));
+    }
+    fetched
+}
+
+fn fetch_value(
+    offsets: Option<&Offsets>,
+    request: &FetchOffsets,
+    topic: &Arc<str>,
+    partition: i32,
+    value: Option<&OffsetCommitValue>,
+) -> FetchedOffset {
+    let is_unstable =
+        request.require_stable && offsets.is_some_and(|it| it.pending.contains(topic, partition));
+    let value = value.filter(|_| !is_unstable);
     FetchedOffset {
-        topic: topic.to_owned(),
+        topic: Arc::clone(topic),
         topic_id: value.map_or(TopicId::ZERO, |value| value.topic_id),
         partition,
         offset: value.map(|value| value.offset),
         leader_epoch: value.map_or(LeaderEpoch::NONE, |value| value.leader_epoch),
         metadata: value.map(|value| value.metadata.clone()).unwrap_or_default(),
-        error_code: ErrorCode::None,
+        error_code: if is_unstable { ErrorCode::UnstableOffsetCommit } else { ErrorCode::None },
         needs_log_start: false,
         is_unknown: false,
         may_be_empty: false,
@@ -396,6 +411,7 @@ pub(crate) fn delete(
 ) -> (Vec<GroupRecord>, Vec<ErrorCode>) {
     let mut records = Vec::new();
     let mut codes = Vec::with_capacity(request.partitions.len());
+    let mut shared_topic: Arc<str> = Arc::default();
     for (topic, partition) in &request.partitions {
         if subscription.has(topic) {
             codes.push(ErrorCode::GroupSubscribedToTopic);
@@ -407,7 +423,10 @@ pub(crate) fn delete(
             || offsets.get(topic, *partition).is_some()
             || offsets.pending.contains(topic, *partition)
         {
-            records.push(tombstone(group_id, &topic.as_str().into(), *partition));
+            if *shared_topic != **topic {
+                shared_topic = topic.as_str().into();
+            }
+            records.push(tombstone(group_id, &shared_topic, *partition));
         }
         codes.push(ErrorCode::None);
     }

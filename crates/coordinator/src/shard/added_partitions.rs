@@ -4,7 +4,7 @@
 //! So each offset has the topic's partition count at the group's first commit in its
 //! [`OffsetNotes`]. Until that commit, the group's assignments provide the count.
 
-use std::cell::OnceCell;
+use std::cell::{LazyCell, OnceCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use super::{GroupEntry, GroupShard};
 use crate::ClusterMetadata;
 use crate::group::offsets;
 use crate::record::{GroupRecord, OffsetCommitValue, OffsetNotes};
-use crate::request::{FetchOffsets, FetchedOffset};
+use crate::request::{FetchOffsets, FetchedOffset, is_same_topic};
 
 /// A group's subscriptions, which one request reads at most once.
 #[derive(Default)]
@@ -31,27 +31,30 @@ impl GroupShard {
     ) -> Result<Vec<FetchedOffset>, ErrorCode> {
         let entry = self.groups.get(request.group_id.as_str());
         let fetch =
-            |topic: &str, index| offsets::fetch(entry.map(|it| &it.offsets), request, topic, index);
-        let named = request.partitions.iter().flatten();
-        let mut fetched = Vec::from_iter(named.map(|(topic, index)| fetch(topic, *index)));
+            |topic, index| offsets::fetch(entry.map(|it| &it.offsets), request, topic, index);
+        let named = request.partitions.as_deref().unwrap_or_default();
+        let mut fetched = Vec::from_iter(named.iter().map(|(topic, index)| fetch(topic, *index)));
         if let Some(entry) = entry {
             entry.check_fetch(request)?;
             if request.partitions.is_none() {
-                let committed = entry.offsets.iter().map(|(topic, index, _)| (topic, index));
+                fetched = offsets::fetch_all(&entry.offsets, request);
                 let added = entry.added_partitions(&request.group_id, &*self.metadata);
-                let all = BTreeSet::from_iter(committed.chain(added));
-                fetched.extend(all.into_iter().map(|(topic, index)| fetch(topic, index)));
+                add_in_order(&mut fetched, added.map(|(topic, index)| fetch(topic, index)));
             }
         }
         let rule = self.metadata.group_config(&request.group_id).consumer_read_from_start;
         if rule != ReadFromStart::None {
             let subscriptions = CachedSubscriptions::default();
-            for it in fetched.iter_mut().filter(|it| it.error_code == ErrorCode::None) {
-                if request.partitions.is_some() {
-                    self.mark_held(&request.group_id, it);
-                }
-                if let Some(entry) = entry.filter(|_| it.offset.is_none()) {
-                    self.mark_added(entry, request, rule, &subscriptions, it);
+            for of_topic in fetched.chunk_by_mut(|a, b| is_same_topic(&a.topic, &b.topic)) {
+                let is_held = request.partitions.is_some()
+                    && self.metadata.is_held_for(&of_topic[0].topic, &request.group_id);
+                for it in of_topic.iter_mut().filter(|it| it.error_code == ErrorCode::None) {
+                    if is_held {
+                        self.mark_held(it);
+                    }
+                    if let Some(entry) = entry.filter(|_| it.offset.is_none()) {
+                        self.mark_added(entry, request, rule, &subscriptions, it);
+                    }
                 }
             }
         }
@@ -65,10 +68,7 @@ impl GroupShard {
     }
 
     /// Lets a named group start or resume at the first record held for it.
-    fn mark_held(&self, group_id: &str, fetched: &mut FetchedOffset) {
-        if !self.metadata.is_held_for(&fetched.topic, group_id) {
-            return;
-        }
+    fn mark_held(&self, fetched: &mut FetchedOffset) {
         let Some((topic_id, count)) = self.metadata.topic(&fetched.topic) else { return };
         if !(0..count).contains(&fetched.partition) {
             return;
@@ -111,19 +111,20 @@ impl GroupShard {
 
     /// Adds its topic's notes to each new offset of one group.
     pub(super) fn add_notes(&self, records: &mut [GroupRecord]) {
+        let Some(GroupRecord::OffsetCommit { group_id, .. }) = records.first() else { return };
         let unknown = GroupEntry::default();
+        let entry = self.groups.get(group_id).unwrap_or(&unknown);
+        let group_id = Arc::clone(group_id);
+        let rule = LazyCell::new(|| self.metadata.group_config(&group_id).consumer_read_from_start);
         let subscriptions = CachedSubscriptions::default();
         for record in records {
-            let GroupRecord::OffsetCommit { group_id, topic, value: Some(value), .. } = record
-            else {
+            let GroupRecord::OffsetCommit { topic, value: Some(value), .. } = record else {
                 continue;
             };
-            let entry = self.groups.get(group_id).unwrap_or(&unknown);
             value.notes = entry.offsets.notes(topic).cloned().or_else(|| {
                 let (topic_id, count) =
                     self.metadata.topic(topic).filter(|(id, _)| *id == value.topic_id)?;
-                let rule = self.metadata.group_config(group_id).consumer_read_from_start;
-                let first_added = entry.first_added(topic, topic_id, rule, &subscriptions);
+                let first_added = entry.first_added(topic, topic_id, *rule, &subscriptions);
                 Some(entry.new_notes(topic, first_added.unwrap_or(count), value))
             });
         }
@@ -181,6 +182,18 @@ impl GroupShard {
         let value = Some(OffsetCommitValue { notes, ..value.clone() });
         let group_id = group_id.clone();
         Some(GroupRecord::OffsetCommit { group_id, topic: topic.clone(), partition, value })
+    }
+}
+
+/// Adds offsets to a list that is ordered by topic and partition.
+pub(super) fn add_in_order(
+    fetched: &mut Vec<FetchedOffset>,
+    more: impl Iterator<Item = FetchedOffset>,
+) {
+    let count = fetched.len();
+    fetched.extend(more);
+    if fetched.len() > count {
+        fetched.sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
     }
 }
 

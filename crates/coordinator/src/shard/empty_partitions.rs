@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use tidelog_types::{ErrorCode, TopicId, TopicIdPartition, group_config::ReadFromStart};
 
+use super::added_partitions::add_in_order;
 use super::{GroupEntry, GroupShard, GroupSummary, Planned};
 use crate::ClusterMetadata;
 use crate::group::offsets;
@@ -103,7 +104,7 @@ impl GroupShard {
         let has_committed = !entry.offsets.is_empty();
         for fetched in fetched {
             let is_missing = fetched.offset.is_none() && fetched.error_code == ErrorCode::None;
-            if !is_missing || !subscribed.contains(&fetched.topic) {
+            if !is_missing || !subscribed.contains(&*fetched.topic) {
                 continue;
             }
             let Some((topic_id, count)) = self.metadata.topic(&fetched.topic) else {
@@ -134,13 +135,15 @@ impl GroupShard {
         if request.partitions.is_none()
             && let Some(entry) = self.groups.get(request.group_id.as_str())
         {
-            for (topic, id) in entry.empty_partitions(&request.group_id, &*self.metadata) {
-                let mut start = offsets::fetch(Some(&entry.offsets), request, topic, id.partition);
+            let empty = entry.empty_partitions(&request.group_id, &*self.metadata);
+            let starts = empty.into_iter().map(|(topic, id)| {
+                let mut start =
+                    offsets::fetch(Some(&entry.offsets), request, &topic.into(), id.partition);
                 start.topic_id = id.topic_id;
                 start.needs_log_start = start.error_code == ErrorCode::None;
-                fetched.push(start);
-            }
-            fetched.sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
+                start
+            });
+            add_in_order(&mut fetched, starts);
         }
         Ok(fetched)
     }

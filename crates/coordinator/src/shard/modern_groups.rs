@@ -148,8 +148,13 @@ impl GroupShard {
 
     /// Returns a copy of the group, if it exists and is of this kind.
     pub(super) fn existing(&self, kind: GroupKind, id: &str) -> Result<ModernGroup, GroupError> {
+        self.find(kind, id).cloned()
+    }
+
+    /// Returns the group, if it exists and is of this kind.
+    pub(super) fn find(&self, kind: GroupKind, id: &str) -> Result<&ModernGroup, GroupError> {
         let group = self.groups.get(id).and_then(GroupEntry::modern).filter(|it| it.kind == kind);
-        group.cloned().ok_or_else(|| self.group_not_found(kind.name(), id))
+        group.ok_or_else(|| self.group_not_found(kind.name(), id))
     }
 
     /// Returns the error for an id that has no group of the `wanted` type.

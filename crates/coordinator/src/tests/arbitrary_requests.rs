@@ -109,6 +109,8 @@ fn commit() -> impl Strategy<Value = GroupRequest> {
 
 fn tool() -> impl Strategy<Value = GroupRequest> {
     let fetch = (group_id(), option::of(partitions())).prop_map(|(group_id, partitions)| {
+        let share = |(topic, index): (String, i32)| (topic.into(), index);
+        let partitions = partitions.map(|named| named.into_iter().map(share).collect());
         GroupRequest::FetchOffsets(FetchOffsets { partitions, ..fetch_all(&group_id) })
     });
     let delete_offsets = (group_id(), partitions()).prop_map(|(group_id, partitions)| {

@@ -277,7 +277,9 @@ impl GroupTest {
         match self.call(GroupRequest::FetchOffsets(fetch_all(group_id))) {
             GroupResponse::FetchOffsets(Ok(offsets)) => offsets
                 .into_iter()
-                .map(|at| (at.topic, at.partition, at.offset.map_or(-1, |offset| offset.0)))
+                .map(|at| {
+                    (at.topic.to_string(), at.partition, at.offset.map_or(-1, |offset| offset.0))
+                })
                 .collect(),
             other => panic!("not fetched: {other:?}"),
         }

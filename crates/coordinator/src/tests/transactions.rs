@@ -471,7 +471,7 @@ pub(super) const fn producer(id: i64, epoch: i16) -> ProducerIdAndEpoch {
 
 /// Builds an OffsetFetch for partitions 0 to 2.
 pub(super) fn fetch_partitions(group_id: &str, require_stable: bool) -> FetchOffsets {
-    let partitions = Some((0..3).map(|partition| ("topic".to_owned(), partition)).collect());
+    let partitions = Some((0..3).map(|partition| ("topic".into(), partition)).collect());
     FetchOffsets { partitions, require_stable, ..fetch_all(group_id) }
 }
 

@@ -141,6 +141,12 @@ impl MirrorsImage {
         self.topics.get(&id).map(AsRef::as_ref)
     }
 
+    /// Returns whether any topic is or was mirrored.
+    #[must_use]
+    pub fn has_topics(&self) -> bool {
+        !self.topics.is_empty()
+    }
+
     /// Returns the topics that are or were mirrored, by id.
     pub fn topics(&self) -> impl Iterator<Item = (TopicId, &MirroredTopic)> {
         self.topics.iter().map(|(id, topic)| (*id, topic.as_ref()))

@@ -23,7 +23,10 @@ impl ScramImage {
     /// Returns all credentials, ordered by user and mechanism.
     pub fn iter(&self) -> impl Iterator<Item = (&str, ScramMechanism, &ScramCredential)> {
         self.users.iter().flat_map(|(user, credentials)| {
-            credentials.iter().map(|(mechanism, keys)| (user.as_str(), *mechanism, keys))
+            // The inner map's own iterator would allocate for each user.
+            let credential =
+                move |mechanism| Some((&**user, mechanism, credentials.get(&mechanism)?));
+            ScramMechanism::ALL.into_iter().filter_map(credential)
         })
     }
 

@@ -6,13 +6,16 @@
 use std::ops::{Deref, Range};
 
 use bytes::Bytes;
-use tidelog_types::{BatchHeader, Entry, Offset};
+use tidelog_types::{BatchHeader, Compression, Entry, Offset};
 
 use crate::{
-    batch::compression::{DecompressError, decompress},
+    batch::compression::{DecompressError, Decompressor, decompress},
     error::Malformed,
     primitive_types::Reader,
 };
+
+/// The decompressed size up to which a [`RecordFinder`] uses its own buffer.
+const REUSED_BYTES_MAX: usize = 256 << 10;
 
 /// An error from decompressing or parsing a batch's records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -176,45 +179,81 @@ impl<B: Deref<Target = [u8]>> Iterator for Records<B> {
     }
 }
 
-/// Finds the first record with an offset of at least `from` and a timestamp of at least
-/// `timestamp_ms`, for ListOffsets.
-///
-/// # Errors
-/// If decompression fails, or a malformed record precedes the match.
-pub fn first_at_or_after(
-    entry: &Entry,
-    from: Offset,
-    timestamp_ms: i64,
-    bytes_max: usize,
-) -> Result<Option<RecordInfo>, RecordsError> {
-    for record in Records::open(entry, bytes_max)? {
-        let record = record?;
-        if record.offset >= from && record.timestamp_ms >= timestamp_ms {
-            return Ok(Some(record));
-        }
-    }
-    Ok(None)
+/// Finds records by timestamp. It reuses a buffer and a decoder, whose setup takes longer than
+/// decompressing a small batch.
+#[derive(Default)]
+pub struct RecordFinder {
+    decompressor: Decompressor,
 }
 
-/// Finds the record with the max timestamp among those at or after offset `from`. On a tie, the
-/// first record wins (KIP-734).
-///
-/// # Errors
-/// If decompression fails or a record is malformed.
-pub fn with_max_timestamp(
-    entry: &Entry,
-    from: Offset,
-    bytes_max: usize,
-) -> Result<Option<RecordInfo>, RecordsError> {
-    let mut greatest: Option<RecordInfo> = None;
-    for record in Records::open(entry, bytes_max)? {
-        let record = record?;
-        let is_later = |than: RecordInfo| record.timestamp_ms > than.timestamp_ms;
-        if record.offset >= from && greatest.is_none_or(is_later) {
-            greatest = Some(record);
-        }
+impl RecordFinder {
+    /// Finds the first record with an offset of at least `from` and a timestamp of at least
+    /// `timestamp_ms`, for ListOffsets.
+    ///
+    /// # Errors
+    /// If decompression fails, or a malformed record precedes the match.
+    pub fn first_at_or_after(
+        &mut self,
+        entry: &Entry,
+        from: Offset,
+        timestamp_ms: i64,
+        bytes_max: usize,
+    ) -> Result<Option<RecordInfo>, RecordsError> {
+        self.scan(entry, bytes_max, |records| {
+            for record in records {
+                let record = record?;
+                if record.offset >= from && record.timestamp_ms >= timestamp_ms {
+                    return Ok(Some(record));
+                }
+            }
+            Ok(None)
+        })
     }
-    Ok(greatest)
+
+    /// Finds the record with the max timestamp among those at or after offset `from`. On a tie, the
+    /// first record wins (KIP-734).
+    ///
+    /// # Errors
+    /// If decompression fails or a record is malformed.
+    pub fn with_max_timestamp(
+        &mut self,
+        entry: &Entry,
+        from: Offset,
+        bytes_max: usize,
+    ) -> Result<Option<RecordInfo>, RecordsError> {
+        self.scan(entry, bytes_max, |records| {
+            let mut greatest: Option<RecordInfo> = None;
+            for record in records {
+                let record = record?;
+                let is_later = |than: RecordInfo| record.timestamp_ms > than.timestamp_ms;
+                if record.offset >= from && greatest.is_none_or(is_later) {
+                    greatest = Some(record);
+                }
+            }
+            Ok(greatest)
+        })
+    }
+
+    fn scan<T>(
+        &mut self,
+        entry: &Entry,
+        bytes_max: usize,
+        scan: impl FnOnce(Records<&[u8]>) -> Result<T, RecordsError>,
+    ) -> Result<T, RecordsError> {
+        let header = entry.batch_header();
+        let codec = header.compression().ok_or(RecordsError::UnknownCompression)?;
+        // Records usually expand several times, and a failed attempt would be wasted.
+        let is_small = entry.records.len() <= REUSED_BYTES_MAX / 8;
+        let reused_bytes = bytes_max.min(REUSED_BYTES_MAX);
+        if codec != Compression::None
+            && is_small
+            && let Ok(records) = self.decompressor.decompress(codec, &entry.records, reused_bytes)
+        {
+            return scan(Records::of_decompressed(header, records));
+        }
+        let records = decompress(codec, &entry.records, bytes_max)?;
+        scan(Records::of_decompressed(header, &records[..]))
+    }
 }
 
 /// Parses one record: attributes, timestamp delta, offset delta, key, value and headers.
@@ -274,7 +313,7 @@ pub(crate) fn skip_headers(reader: &mut Reader<'_>) -> Result<(), Malformed> {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use tidelog_types::{BATCH_HEADER_LEN, Compression};
+    use tidelog_types::BATCH_HEADER_LEN;
 
     use super::*;
     use crate::batch::builder::BatchBuilder;
@@ -368,7 +407,9 @@ mod tests {
             (104, 1009, Some(104)),
             (105, 1009, None),
         ] {
-            let found = first_at_or_after(&entry, Offset(from), timestamp_ms, BYTES_MAX).unwrap();
+            let found = RecordFinder::default()
+                .first_at_or_after(&entry, Offset(from), timestamp_ms, BYTES_MAX)
+                .unwrap();
             assert_eq!(found.map(|record| record.offset.0), offset, "{from} {timestamp_ms}");
         }
         for (from, expected) in [
@@ -377,7 +418,9 @@ mod tests {
             (105, Some((105, 1001))),
             (106, None),
         ] {
-            let greatest = with_max_timestamp(&entry, Offset(from), BYTES_MAX).unwrap();
+            let greatest = RecordFinder::default()
+                .with_max_timestamp(&entry, Offset(from), BYTES_MAX)
+                .unwrap();
             let greatest = greatest.map(|record| (record.offset.0, record.timestamp_ms));
             assert_eq!(greatest, expected, "{from}");
         }

@@ -300,7 +300,7 @@ impl MirrorModel {
         let source = lock(&self.source.0);
         let offset_in = |log: &CopiedLog| {
             let is_it =
-                |it: &&FetchedOffset| it.topic == log.topic && it.partition == log.id.partition;
+                |it: &&FetchedOffset| *it.topic == *log.topic && it.partition == log.id.partition;
             offsets.iter().find(is_it).and_then(|it| it.offset)
         };
         let copy_of = |id| self.logs.values().find(|log| log.source == id);

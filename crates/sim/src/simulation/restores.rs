@@ -301,7 +301,7 @@ impl Simulation {
     fn fetch_offsets(
         &self,
         group: &str,
-        partitions: Vec<(String, i32)>,
+        partitions: Vec<(Arc<str>, i32)>,
     ) -> Option<Receiver<Result<GroupResponse, ErrorCode>>> {
         let topic = self.model.metadata().topics().get(OFFSETS_TOPIC)?;
         let leader = topic.partition(partition_for(group, topic.partition_count()))?.leader?;

@@ -4,7 +4,7 @@
 //! The oldest entries may already be in segments and are kept for readers that lag slightly. The
 //! rest exist only in the WAL and must not be evicted.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, ops::Range};
 
 use tidelog_types::{Entry, Offset};
 
@@ -23,13 +23,20 @@ pub(crate) struct TailEntry {
     pub(crate) sequence: u64,
     /// The batch's location in an early file, if it was written to one.
     pub(crate) early: Option<EarlyLocation>,
+    /// No record in this batch or in an earlier cached one has a later timestamp. It never falls
+    /// from one batch to the next, so a lookup by time can use a binary search.
+    timestamp_bound_ms: i64,
 }
 
 impl TailEntry {
     pub(crate) fn new(entry: Entry, sequence: u64) -> TailEntry {
         let batch_header = entry.batch_header();
         let (base, last) = (batch_header.base_offset, batch_header.last_offset());
-        TailEntry { entry, base, last, sequence, early: None }
+        let timestamp_bound_ms = match batch_header.may_hide_max_timestamp() {
+            true => i64::MAX,
+            false => batch_header.latest_timestamp(),
+        };
+        TailEntry { entry, base, last, sequence, early: None, timestamp_bound_ms }
     }
 
     /// Returns the bytes that this entry counts against the tail cache's memory limit.
@@ -61,12 +68,15 @@ pub(crate) struct Tail {
 }
 
 impl Tail {
-    pub(crate) fn push(&mut self, entry: TailEntry) {
+    pub(crate) fn push(&mut self, mut entry: TailEntry) {
         assert!(
             self.entries.back().is_none_or(|back| back.last < entry.base),
             "a batch at offset {} overlaps the previous batch in the cache",
             entry.base
         );
+        if let Some(back) = self.entries.back() {
+            entry.timestamp_bound_ms = entry.timestamp_bound_ms.max(back.timestamp_bound_ms);
+        }
         self.unspilled_bytes += entry.entry.len() as u64;
         self.entries.push_back(entry);
     }
@@ -167,6 +177,43 @@ impl Tail {
             None => self.entries.partition_point(is_read),
         };
         Some(self.entries.range(start..))
+    }
+
+    /// Returns the batches in `offsets`, from the first that may reach `timestamp_ms` on.
+    pub(crate) fn reaching(
+        &self,
+        timestamp_ms: i64,
+        offsets: &Range<Offset>,
+    ) -> impl Iterator<Item = &Entry> {
+        let Range { start, end } = self.indexes_of(offsets);
+        let first = self.first_reaching(timestamp_ms).clamp(start, end);
+        self.entries.range(first..end).map(|entry| &entry.entry)
+    }
+
+    /// Returns the batches in `offsets` that may have their largest timestamp. That is one batch,
+    /// unless an earlier one has a larger timestamp, or a header lacks its own.
+    pub(crate) fn latest(&self, offsets: &Range<Offset>) -> impl Iterator<Item = &Entry> {
+        let mut indexes = self.indexes_of(offsets);
+        if let Some(last) = self.entries.range(indexes.clone()).next_back() {
+            let bound_ms = last.timestamp_bound_ms;
+            let first = self.first_reaching(bound_ms);
+            // The bound may come from an evicted batch.
+            let has_bound = self.entries[first].entry.batch_header().latest_timestamp() == bound_ms;
+            if has_bound && indexes.contains(&first) {
+                indexes = first..first + 1;
+            }
+        }
+        self.entries.range(indexes).map(|entry| &entry.entry)
+    }
+
+    fn first_reaching(&self, timestamp_ms: i64) -> usize {
+        self.entries.partition_point(|entry| entry.timestamp_bound_ms < timestamp_ms)
+    }
+
+    /// Returns the indexes of the batches whose last offset is in `offsets`.
+    fn indexes_of(&self, offsets: &Range<Offset>) -> Range<usize> {
+        let end = self.entries.partition_point(|entry| entry.last < offsets.end);
+        self.entries.partition_point(|entry| entry.last < offsets.start).min(end)..end
     }
 
     pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = &TailEntry> {

@@ -26,7 +26,7 @@ use crate::{
     },
     interface::{early_assignment, recovery::report::RecoveredPartition, wal_shared::WalShared},
     shared::{
-        cold_read::{ColdRead, ReadDone, SearchDone, SendDone},
+        cold_read::{ColdRead, LogSearch, ReadDone, SearchDone, SearchTarget, SendDone},
         log::LogInner,
         memory_reservations::Reservation,
         read_jobs::ColdJob,
@@ -487,26 +487,21 @@ impl Log {
         self.shared.read_jobs.is_saturated()
     }
 
-    /// Finds the batches between `from` and `upper` that may hold the first record at or after
-    /// `timestamp_ms`. The result is empty if there is no such record. Some batch headers lack a
-    /// max timestamp, so if none of the returned batches has the record, the caller must search
-    /// again after the last one.
-    pub fn find_by_timestamp(
-        &self,
-        timestamp_ms: i64,
-        from: Offset,
-        upper: Offset,
-        done: SearchDone,
-    ) {
-        let log = Arc::clone(&self.inner);
-        self.search(ColdJob::FindByTimestamp { log, timestamp_ms, from, upper, done });
+    /// Prepares a search for the batches in `offsets` that may hold the target record. Its result
+    /// is empty if there is no such record. Some batch headers lack a max timestamp, so if none of
+    /// the returned batches has the record, the caller must search again after the last one.
+    #[must_use]
+    pub fn search(&self, target: SearchTarget, offsets: Range<Offset>) -> LogSearch {
+        LogSearch { log: Arc::clone(&self.inner), target, offsets }
     }
 
-    /// Finds the batches between `from` and `upper` that may hold the record with the largest
-    /// timestamp. Ties go to the earliest offset.
-    pub fn find_max_timestamp(&self, from: Offset, upper: Offset, done: SearchDone) {
-        let log = Arc::clone(&self.inner);
-        self.search(ColdJob::FindMaxTimestamp { log, from, upper, done });
+    /// Runs searches in any logs of this WAL, in order and as one job of a reader thread. The job
+    /// ends early after a few milliseconds, or once its batches have `bytes_max`.
+    pub fn run_searches(&self, searches: Vec<LogSearch>, bytes_max: usize, done: SearchDone) {
+        if let Err(job) = self.shared.read_jobs.push(ColdJob::Search { searches, bytes_max, done })
+        {
+            job.reject(ReadError::Busy);
+        }
     }
 
     /// Returns whether the log's settings enable compaction.
@@ -625,12 +620,6 @@ impl Log {
             | ReadError::OffsetOutOfRange { .. }
             | ReadError::Io { .. } => StorageError::Damaged,
         })
-    }
-
-    fn search(&self, job: ColdJob) {
-        if let Err(job) = self.shared.read_jobs.push(job) {
-            job.reject(ReadError::Busy);
-        }
     }
 }
 

@@ -1,6 +1,9 @@
 //! A read that needs the disk, the estimate of its size, and the callbacks for its result.
 
-use std::{ops::Range, sync::atomic::Ordering};
+use std::{
+    ops::Range,
+    sync::{Arc, atomic::Ordering},
+};
 
 use bytes::Bytes;
 use tidelog_journal::env::DIRECT_ALIGN;
@@ -102,9 +105,28 @@ impl ColdRead {
     }
 }
 
-/// The callback for a timestamp search. It receives the batches that may hold the record, in order,
-/// and the caller scans their records.
-pub type SearchDone = Box<dyn ColdReply<Vec<Entry>>>;
+/// The record that a timestamp search looks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SearchTarget {
+    /// The first record with this timestamp or a later one.
+    AtOrAfter(i64),
+    /// The record with the largest timestamp; the first one if several have it (KIP-734).
+    MaxTimestamp,
+}
+
+/// A timestamp search in one log, for [`crate::Log::run_searches`].
+#[derive(Debug)]
+pub struct LogSearch {
+    pub(crate) log: Arc<LogInner>,
+    pub(crate) target: SearchTarget,
+    pub(crate) offsets: Range<Offset>,
+}
+
+/// The batches that may hold a search's record, in order. The caller scans their records.
+pub type CandidateBatches = Result<Vec<Entry>, ReadError>;
+
+/// The callback for timestamp searches. It receives the results of the first ones, at least one.
+pub type SearchDone = Box<dyn ColdReply<Vec<CandidateBatches>>>;
 
 /// The callback for a disk read. It receives whole batches.
 pub type ReadDone = Box<dyn ColdReply<Vec<Bytes>>>;

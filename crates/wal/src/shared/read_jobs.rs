@@ -6,14 +6,13 @@ use std::{
 };
 
 use tidelog_journal::env::IN_FLIGHT_MAX;
-use tidelog_types::Offset;
 
 use crate::{
     common::{config::WalConfig, error::ReadError},
     decisions::read_queue::{BLOCKED_AFTER, QueuedRead, ReadClass, ReadLimits, ReadQueue},
     files::segment::REMOTE_READ_BYTES,
     shared::{
-        cold_read::{ColdRead, ReadDone, SearchDone, SendDone},
+        cold_read::{ColdRead, LogSearch, ReadDone, SearchDone, SendDone},
         disk_load::DiskLoad,
         log::LogInner,
     },
@@ -26,7 +25,7 @@ const JOBS_MAX: usize = 4096;
 /// The time after which an idle thread ends, unless it is the only idle one.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The bytes that a timestamp search is expected to read.
+/// The bytes that a timestamp search is expected to read. A job runs one search at a time.
 const SEARCH_BYTES: u64 = 64 << 10;
 
 /// A request to the reader threads.
@@ -42,17 +41,10 @@ pub(crate) enum ColdJob {
         read: ColdRead,
         done: SendDone,
     },
-    FindByTimestamp {
-        log: Arc<LogInner>,
-        timestamp_ms: i64,
-        from: Offset,
-        upper: Offset,
-        done: SearchDone,
-    },
-    FindMaxTimestamp {
-        log: Arc<LogInner>,
-        from: Offset,
-        upper: Offset,
+    /// Searches that end early once their batches have `bytes_max`.
+    Search {
+        searches: Vec<LogSearch>,
+        bytes_max: usize,
         done: SearchDone,
     },
 }
@@ -68,14 +60,14 @@ impl ColdJob {
     pub(crate) fn expected_bytes(&self) -> u64 {
         match self {
             ColdJob::Read { read, .. } | ColdJob::Send { read, .. } => read.expected_bytes() as u64,
-            ColdJob::FindByTimestamp { .. } | ColdJob::FindMaxTimestamp { .. } => SEARCH_BYTES,
+            ColdJob::Search { .. } => SEARCH_BYTES,
         }
     }
 
     pub(crate) fn class(&self) -> ReadClass {
         match self {
             ColdJob::Read { read, .. } | ColdJob::Send { read, .. } => read.class,
-            ColdJob::FindByTimestamp { .. } | ColdJob::FindMaxTimestamp { .. } => ReadClass::Search,
+            ColdJob::Search { .. } => ReadClass::Search,
         }
     }
 
@@ -90,9 +82,7 @@ impl ColdJob {
         match self {
             ColdJob::Read { done, .. } => done.is_abandoned(),
             ColdJob::Send { done, .. } => done.is_abandoned(),
-            ColdJob::FindByTimestamp { done, .. } | ColdJob::FindMaxTimestamp { done, .. } => {
-                done.is_abandoned()
-            }
+            ColdJob::Search { done, .. } => done.is_abandoned(),
         }
     }
 
@@ -101,9 +91,7 @@ impl ColdJob {
         match self {
             ColdJob::Read { done, .. } => done.done(Err(error)),
             ColdJob::Send { done, .. } => done.done(Err(error)),
-            ColdJob::FindByTimestamp { done, .. } | ColdJob::FindMaxTimestamp { done, .. } => {
-                done.done(Err(error));
-            }
+            ColdJob::Search { done, .. } => done.done(Err(error)),
         }
     }
 }

@@ -32,6 +32,7 @@ mod segment_repair;
 mod spill;
 mod stray_logs;
 pub(crate) mod support;
+mod timestamp_searches;
 mod torn_tail_and_bad_batches;
 mod trim_unused_tail;
 mod truncated_records;

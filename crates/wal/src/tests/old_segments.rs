@@ -11,7 +11,9 @@ use tidelog_journal::env::{
 use tidelog_types::{Entry, Offset};
 
 use super::support::*;
-use crate::{Log, LogSettings, WalConfig, shared::lifecycle::Lifecycle, threads::Step};
+use crate::{
+    Log, LogSettings, SearchTarget, WalConfig, shared::lifecycle::Lifecycle, threads::Step,
+};
 
 const BATCH_BYTES: u64 = 161;
 
@@ -85,8 +87,8 @@ fn a_lookup_by_time_reads_only_the_segment_with_the_record() {
             let done = move |found: Result<Vec<Entry>, _>| {
                 sender.send(found.unwrap()[0].batch_header().base_offset).unwrap();
             };
-            log.find_by_timestamp(end.0 - 3, Offset(0), end, Box::new(done.clone()));
-            log.find_max_timestamp(Offset(0), end, Box::new(done));
+            search_once(log, SearchTarget::AtOrAfter(end.0 - 3), Offset(0)..end, done.clone());
+            search_once(log, SearchTarget::MaxTimestamp, Offset(0)..end, done);
             while node.steppers.reader.step() == Step::Worked {}
             assert_eq!(Vec::from_iter(found.try_iter()), [end.plus(-3), end.plus(-1)]);
         })
@@ -162,7 +164,7 @@ fn a_shutdown_ends_a_lookup_that_loads_summaries() {
     let (sender, result) = mpsc::sync_channel(1);
     let reads = Aged::new(20).count(Call::Read, |node, log| {
         let done = move |found: Result<_, _>| sender.send(found.is_ok()).unwrap();
-        log.find_by_timestamp(18, Offset(0), Offset(20), Box::new(done));
+        search_once(log, SearchTarget::AtOrAfter(18), Offset(0)..Offset(20), done);
         node.wal.flush_and_close().unwrap();
         node.steppers.reader.step();
     });

@@ -23,8 +23,8 @@ use tidelog_types::{Entry, Offset};
 
 use super::{append_and_read::bytes, support::*};
 use crate::{
-    ColdRead, ColdReply, Log, LogSettings, ReadError, Wal, WalConfig, files::segment::base_of,
-    threads::Step, tools::inspect::verify,
+    ColdRead, ColdReply, Log, LogSettings, ReadError, SearchTarget, Wal, WalConfig,
+    files::segment::base_of, threads::Step, tools::inspect::verify,
 };
 
 /// Steps the writer, spill and preallocator until all are idle, for at most 1000 rounds.
@@ -325,9 +325,9 @@ fn abandoned_reads_and_searches_are_skipped() {
     let inner = Arc::clone(&node.wal.shared().logs.lock()[&log.id()]);
     let read = ColdRead::new(&inner, &inner.state(), Offset(0)..Offset(1), 100, true);
     log.read_cold(read, Box::new(AbandonedReply)).unwrap();
-    log.find_by_timestamp(0, Offset(0), Offset(1), Box::new(AbandonedReply));
-    log.find_max_timestamp(Offset(0), Offset(1), Box::new(AbandonedReply));
-    (0..3).for_each(|_| assert_eq!(node.steppers.reader.step(), Step::Worked));
+    let search = log.search(SearchTarget::MaxTimestamp, Offset(0)..Offset(1));
+    log.run_searches(vec![search], usize::MAX, Box::new(AbandonedReply));
+    (0..2).for_each(|_| assert_eq!(node.steppers.reader.step(), Step::Worked));
     assert_eq!(node.steppers.reader.step(), Step::Idle);
 }
 
@@ -337,8 +337,8 @@ fn search(log: &Log, timestamp_ms: i64) -> Option<Offset> {
 
 fn search_from(log: &Log, timestamp_ms: i64, from: Offset) -> Option<Offset> {
     let (sender, receiver) = mpsc::sync_channel(1);
-    let done = Box::new(move |found| sender.send(found).unwrap());
-    log.find_by_timestamp(timestamp_ms, from, log.log_end_offset(), done);
+    let done = move |found| sender.send(found).unwrap();
+    search_once(log, SearchTarget::AtOrAfter(timestamp_ms), from..log.log_end_offset(), done);
     receiver.recv().unwrap().unwrap().first().map(|found| found.batch_header().base_offset)
 }
 

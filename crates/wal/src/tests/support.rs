@@ -1,6 +1,7 @@
 //! Test helpers: a WAL whose threads the test steps by hand, and builders for batches.
 
 use std::{
+    ops::Range,
     sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
@@ -18,8 +19,9 @@ use tidelog_types::{
 };
 
 use crate::{
-    LateRecords, Log, LogObserver, LogSettings, ReadOutcome, Recovered, Snapshot, Wal, WalConfig,
-    WalMetrics, interface::wal::Steppers, threads::Step,
+    CandidateBatches, LateRecords, Log, LogObserver, LogSettings, ReadError, ReadOutcome,
+    Recovered, SearchTarget, Snapshot, Wal, WalConfig, WalMetrics, interface::wal::Steppers,
+    threads::Step,
 };
 
 pub(crate) const EPOCH: LeaderEpoch = LeaderEpoch(1);
@@ -255,4 +257,17 @@ pub(crate) fn last_batch_end(mut chunk: &[u8]) -> Offset {
         chunk = &chunk[batch_header.batch_bytes() as usize..];
     }
     end
+}
+
+/// Queues one timestamp search.
+pub(crate) fn search_once(
+    log: &Log,
+    target: SearchTarget,
+    offsets: Range<Offset>,
+    done: impl FnOnce(CandidateBatches) + Send + 'static,
+) {
+    let done = move |found: Result<Vec<CandidateBatches>, ReadError>| {
+        done(found.and_then(|mut found| found.remove(0)));
+    };
+    log.run_searches(vec![log.search(target, offsets)], usize::MAX, Box::new(done));
 }

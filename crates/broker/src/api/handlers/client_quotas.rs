@@ -1,6 +1,6 @@
 //! Handles DescribeClientQuotas and AlterClientQuotas (KIP-546).
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{cell::LazyCell, collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
 use kafka_protocol::{
@@ -125,7 +125,7 @@ fn check_filter(components: &[ComponentData]) -> Result<(), ResourceError> {
 
 /// Returns whether the entity has every component of the filter, and no other if it is strict.
 fn matches(filter: &DescribeClientQuotasRequest, entity: &QuotaEntity) -> bool {
-    let components = entity.components();
+    let components = LazyCell::new(|| entity.components());
     let has = |wanted: &ComponentData| {
         components.iter().any(|(entity_type, name)| {
             *entity_type == wanted.entity_type.as_str()

@@ -130,18 +130,19 @@ fn respond(
     let image = broker.image.load_full();
     let defaults = LazyCell::new(|| TopicDefaults::of(broker, &image));
     let mut seen = BTreeSet::new();
-    let encoded = response::encode_each(&context.header, &request.resources, |resource, bytes| {
-        let described = match seen.insert((resource.resource_type, &resource.resource_name)) {
-            _ if bytes >= bytes_max => {
-                let text = "the node has no memory left for so large a response; retry with at \
+    let encoded =
+        response::encode_each(&context.header, request.resources.iter(), |resource, bytes| {
+            let described = match seen.insert((resource.resource_type, &resource.resource_name)) {
+                _ if bytes >= bytes_max => {
+                    let text = "the node has no memory left for so large a response; retry with at \
                             most 1,000 resources in a request";
-                Err((ErrorCode::PolicyViolation, text.to_owned()))
-            }
-            false => Err((ErrorCode::InvalidRequest, "the resource is named twice".to_owned())),
-            true => describe(broker, context, &image, &defaults, resource),
-        };
-        result(broker, context, request, resource, described)
-    });
+                    Err((ErrorCode::PolicyViolation, text.to_owned()))
+                }
+                false => Err((ErrorCode::InvalidRequest, "the resource is named twice".to_owned())),
+                true => describe(broker, context, &image, &defaults, resource),
+            };
+            result(broker, context, request, resource, described)
+        });
     context.finish_encoded(&broker.metrics, encoded)
 }
 

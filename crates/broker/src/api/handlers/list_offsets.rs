@@ -1,16 +1,13 @@
 //! Handles ListOffsets, which finds the offset for a timestamp or for a special value such as
 //! earliest or latest.
 //!
-//! Searches start only when the response is next on its connection, and run one partition at a
-//! time. So a connection keeps the reader and record walker threads busy with one search at most.
+//! Searches start only when the response is next on its connection, and run one round at a time.
+//! So a connection gives the reader and record walker threads one short job at most.
 
 use std::{
-    collections::BTreeMap,
-    mem,
-    pin::Pin,
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
-    task::{Context, Poll},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -19,22 +16,27 @@ use kafka_protocol::messages::{
     list_offsets_request::ListOffsetsPartition,
     list_offsets_response::{ListOffsetsPartitionResponse, ListOffsetsTopicResponse},
 };
-use tidelog_net::request_handler_trait::{CloseReason, Handled, PendingReply, Reply};
+use tidelog_net::request_handler_trait::{CloseReason, Handled};
 use tidelog_protocol::{Outgoing, RequestError, request};
 use tidelog_types::{
     ErrorCode, LeaderEpoch, Offset,
     acl::{AclOperation, Resource},
 };
+use tidelog_wal::SearchTarget;
+use tokio::time::timeout;
 
 use crate::{
     api::{
         broker::Broker,
+        pending_reply::{ready, respond_with},
         request_context::RequestContext,
         routing::replica_selector::{self, DEBUGGING_REPLICA_ID},
     },
     partition::{
-        replica_manager::Topics,
-        timestamp_search::{NewLeaderBound, Search, SearchTarget, TimestampAndOffset},
+        replica_manager::Topic,
+        timestamp_search::{
+            NewLeaderBound, Search, SearchResult, TimestampAndOffset, run_searches,
+        },
     },
 };
 
@@ -67,10 +69,8 @@ enum Isolation {
 
 /// The result for one partition, or the search that will produce it.
 enum Lookup {
-    Done(Result<TimestampAndOffset, ErrorCode>),
-    /// A search that has not started.
-    Queued(Search),
-    Searching(Pin<Box<dyn Future<Output = Result<TimestampAndOffset, ErrorCode>> + Send>>),
+    Done(TimestampAndOffset),
+    Search(Search),
 }
 
 impl Isolation {
@@ -89,55 +89,69 @@ pub(crate) fn handle(
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: ListOffsetsRequest = request::decode(context.version(), body)?;
-    broker.check_topic_items(&context, partitions(&request).count())?;
+    let count = request.topics.iter().map(|topic| topic.partitions.len()).sum();
+    broker.check_topic_items(&context, count)?;
     let topics = broker.replicas.topics();
     let isolation = Isolation::of(&request);
-    let mut counts: BTreeMap<(&str, i32), usize> = BTreeMap::new();
-    for (topic, wanted) in partitions(&request) {
-        *counts.entry((topic, wanted.partition_index)).or_default() += 1;
-    }
-    let mut lookups = Vec::with_capacity(counts.len());
-    for topic in &request.topics {
-        let name = topic.name.as_str();
+    let repeated = repeated_partitions(&request);
+    let mut results = Vec::with_capacity(count);
+    let mut searches = VecDeque::new();
+    for requested in &request.topics {
+        let name = requested.name.as_str();
         let allowed = broker.require(&context, AclOperation::Describe, Resource::topic(name));
-        for wanted in &topic.partitions {
-            let lookup = allowed.and_then(|()| match counts.get(&(name, wanted.partition_index)) {
-                Some(1) => {
-                    start_lookup(broker, &topics, name, wanted, isolation, context.version())
+        let topic = topics.named(name).map_err(|error| error.error_code());
+        for wanted in &requested.partitions {
+            let lookup = allowed.and_then(|()| {
+                if repeated.contains(&(name, wanted.partition_index)) {
+                    return Err(ErrorCode::InvalidRequest);
                 }
-                Some(_) | None => Err(ErrorCode::InvalidRequest),
+                start_lookup(broker, topic?, wanted, isolation, context.version())
             });
-            lookups.push(lookup.unwrap_or_else(|code| Lookup::Done(Err(code))));
+            match lookup {
+                Ok(Lookup::Done(found)) => results.push(Ok(found)),
+                Ok(Lookup::Search(search)) => {
+                    searches.push_back((results.len(), search));
+                    results.push(Err(ErrorCode::RequestTimedOut));
+                }
+                Err(code) => results.push(Err(code)),
+            }
         }
     }
-    drop(topics);
-    let deadline = context.started().checked_add(SEARCH_TIMEOUT);
-    let broker = Arc::clone(broker);
-    let mut reply = ListOffsets { broker, context, request, lookups, done_count: 0, deadline };
-    reply.skip_done();
-    if reply.done_count < reply.lookups.len() {
-        return Ok(Handled::Reply(Reply::Pending(Box::new(reply))));
+    if searches.is_empty() {
+        return Ok(ready(respond(broker, &context, &request, results)));
     }
-    Ok(match reply.finish() {
-        Ok(outgoing) => Handled::Reply(Reply::Ready(outgoing)),
-        Err(reason) => Handled::Close(reason),
-    })
+    let broker = Arc::clone(broker);
+    Ok(respond_with(async move {
+        let time_left = SEARCH_TIMEOUT.saturating_sub(context.started().elapsed());
+        // A search that is still unfinished then keeps its error code.
+        let _ = timeout(time_left, run_searches(searches, &broker.walker, &mut results)).await;
+        respond(&broker, &context, &request, results)
+    }))
 }
 
-fn partitions(request: &ListOffsetsRequest) -> impl Iterator<Item = (&str, &ListOffsetsPartition)> {
-    let topics = request.topics.iter();
-    topics.flat_map(|topic| topic.partitions.iter().map(|wanted| (topic.name.as_str(), wanted)))
+/// Returns the partitions that a request names more than once.
+fn repeated_partitions(request: &ListOffsetsRequest) -> BTreeSet<(&str, i32)> {
+    let mut by_topic: BTreeMap<&str, Vec<i32>> = BTreeMap::new();
+    for topic in &request.topics {
+        let indexes = topic.partitions.iter().map(|wanted| wanted.partition_index);
+        by_topic.entry(topic.name.as_str()).or_default().extend(indexes);
+    }
+    let mut repeated = BTreeSet::new();
+    for (topic, mut indexes) in by_topic {
+        indexes.sort_unstable();
+        let equal = indexes.windows(2).filter(|pair| pair[0] == pair[1]);
+        repeated.extend(equal.map(|pair| (topic, pair[0])));
+    }
+    repeated
 }
 
 fn start_lookup(
     broker: &Broker,
-    topics: &Topics,
-    topic: &str,
+    topic: &Topic,
     wanted: &ListOffsetsPartition,
     isolation: Isolation,
     version: i16,
 ) -> Result<Lookup, ErrorCode> {
-    let topic = topics.named(topic).map_err(|error| error.error_code())?;
     let partition = replica_selector::readable(topic, wanted.partition_index);
     let partition = partition.map_err(|error| error.error_code())?;
     let target = target(wanted.timestamp, version).ok_or(ErrorCode::UnsupportedVersion)?;
@@ -164,11 +178,11 @@ fn start_lookup(
         NewLeaderBound { readable_end: upper, error_code }
     });
     let at_offset = |offset: Offset, leader_epoch| {
-        Lookup::Done(Ok(TimestampAndOffset { timestamp_ms: -1, offset: offset.0, leader_epoch }))
+        Lookup::Done(TimestampAndOffset { timestamp_ms: -1, offset: offset.0, leader_epoch })
     };
     let at_record = |offset: Option<Offset>| match offset {
         Some(offset) => at_offset(offset, partition.epoch_of(offset)),
-        None => Lookup::Done(Ok(TimestampAndOffset::NONE)),
+        None => Lookup::Done(TimestampAndOffset::NONE),
     };
     Ok(match target {
         OffsetSpec::Latest => match bound {
@@ -187,7 +201,7 @@ fn start_lookup(
         OffsetSpec::Record(sought) => {
             // The record may lie above a high watermark that is about to rise.
             let upper = if bound.is_some() { view.log_end_offset } else { upper };
-            Lookup::Queued(Search::new(
+            Lookup::Search(Search::new(
                 topic,
                 partition,
                 sought,
@@ -212,86 +226,34 @@ fn target(timestamp: i64, version: i16) -> Option<OffsetSpec> {
     }
 }
 
-/// A ListOffsets request with searches in progress.
-struct ListOffsets {
-    broker: Arc<Broker>,
-    context: RequestContext,
-    request: ListOffsetsRequest,
-    lookups: Vec<Lookup>,
-    /// The number of leading lookups that are done.
-    done_count: usize,
-    deadline: Option<Instant>,
-}
-
-impl ListOffsets {
-    fn skip_done(&mut self) {
-        let is_done = |lookup: &&Lookup| matches!(lookup, Lookup::Done(_));
-        self.done_count += self.lookups[self.done_count..].iter().take_while(is_done).count();
-    }
-
-    fn finish(&self) -> Result<Outgoing, CloseReason> {
-        let metrics = &self.broker.metrics;
-        let mut lookups = self.lookups.iter();
-        let mut topics = Vec::with_capacity(self.request.topics.len());
-        for topic in &self.request.topics {
-            let mut partitions = Vec::with_capacity(topic.partitions.len());
-            for (wanted, lookup) in topic.partitions.iter().zip(lookups.by_ref()) {
-                let result = match lookup {
-                    Lookup::Done(result) => *result,
-                    Lookup::Queued(_) | Lookup::Searching(_) => Err(ErrorCode::RequestTimedOut),
-                };
-                let response = ListOffsetsPartitionResponse::default()
-                    .with_partition_index(wanted.partition_index);
-                partitions.push(match result {
-                    Ok(result) => response
-                        .with_timestamp(result.timestamp_ms)
-                        .with_offset(result.offset)
-                        .with_leader_epoch(match self.context.version() {
-                            ..=3 => LeaderEpoch::NONE.0,
-                            _ => result.leader_epoch.0,
-                        }),
-                    Err(code) => response.with_error_code(self.context.error(metrics, code)),
-                });
-            }
-            let response = ListOffsetsTopicResponse::default();
-            topics.push(response.with_name(topic.name.clone()).with_partitions(partitions));
+fn respond(
+    broker: &Broker,
+    context: &RequestContext,
+    request: &ListOffsetsRequest,
+    results: Vec<SearchResult>,
+) -> Result<Outgoing, CloseReason> {
+    let mut results = results.into_iter();
+    let mut topics = Vec::with_capacity(request.topics.len());
+    for topic in &request.topics {
+        let mut partitions = Vec::with_capacity(topic.partitions.len());
+        for (wanted, result) in topic.partitions.iter().zip(results.by_ref()) {
+            let response = ListOffsetsPartitionResponse::default()
+                .with_partition_index(wanted.partition_index);
+            partitions.push(match result {
+                Ok(result) => response
+                    .with_timestamp(result.timestamp_ms)
+                    .with_offset(result.offset)
+                    .with_leader_epoch(match context.version() {
+                        ..=3 => LeaderEpoch::NONE.0,
+                        _ => result.leader_epoch.0,
+                    }),
+                Err(code) => response.with_error_code(context.error(&broker.metrics, code)),
+            });
         }
-        let response = ListOffsetsResponse::default().with_topics(topics);
-        self.context.encode(metrics, &response)
+        let response = ListOffsetsTopicResponse::default();
+        topics.push(response.with_name(topic.name.clone()).with_partitions(partitions));
     }
-}
-
-impl PendingReply for ListOffsets {
-    fn poll_reply(&mut self, context: &mut Context<'_>) -> Poll<Result<Outgoing, CloseReason>> {
-        while let Some(lookup) = self.lookups.get_mut(self.done_count) {
-            match mem::replace(lookup, Lookup::Done(Err(ErrorCode::RequestTimedOut))) {
-                Lookup::Done(result) => {
-                    *lookup = Lookup::Done(result);
-                    self.done_count += 1;
-                }
-                Lookup::Queued(search) => {
-                    let walker = self.broker.walker.clone();
-                    *lookup = Lookup::Searching(Box::pin(search.run(walker)));
-                }
-                Lookup::Searching(mut search) => match search.as_mut().poll(context) {
-                    Poll::Ready(result) => *lookup = Lookup::Done(result),
-                    Poll::Pending => {
-                        *lookup = Lookup::Searching(search);
-                        return Poll::Pending;
-                    }
-                },
-            }
-        }
-        Poll::Ready(self.finish())
-    }
-
-    fn deadline(&self) -> Option<Instant> {
-        self.deadline
-    }
-
-    fn expire(&mut self) -> Poll<Result<Outgoing, CloseReason>> {
-        Poll::Ready(self.finish())
-    }
+    context.encode(&broker.metrics, &ListOffsetsResponse::default().with_topics(topics))
 }
 
 #[cfg(test)]

@@ -1,12 +1,11 @@
 //! Handles ConsumerGroupDescribe (KIP-848) and ShareGroupDescribe (KIP-932).
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use kafka_protocol::{
     messages::{
-        ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, GroupId,
-        ShareGroupDescribeRequest, ShareGroupDescribeResponse, TopicName,
+        ConsumerGroupDescribeRequest, GroupId, ShareGroupDescribeRequest, TopicName,
         consumer_group_describe_response::{Assignment, DescribedGroup, Member, TopicPartitions},
         share_group_describe_response as share,
     },
@@ -17,7 +16,7 @@ use tidelog_coordinator::{
     modern_request::{DescribedModernMember, GroupError, GroupKind, Partitions, by_topic},
 };
 use tidelog_net::request_handler_trait::Handled;
-use tidelog_protocol::{RequestError, request};
+use tidelog_protocol::{RequestError, request, response::encode_each};
 use tidelog_types::{
     ErrorCode,
     acl::{AclOperation, Resource},
@@ -30,7 +29,7 @@ use crate::api::{
         metadata::uuid,
     },
     request_context::{RequestContext, message},
-    routing::group_shard_routing::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
+    routing::group_shard_routing::{GroupReads, ShardResult},
 };
 
 pub(crate) fn consumer(
@@ -61,9 +60,9 @@ fn describe(
     with_operations: bool,
 ) -> Result<Handled, RequestError> {
     let ids = group_ids.iter().map(|id| id.as_str());
-    let calls = describe_calls(broker, &context, ids, |id| GroupRequest::DescribeModern(kind, id))?;
+    let reads = describe_reads(broker, &context, ids, |id| GroupRequest::DescribeModern(kind, id))?;
     let owner = Arc::clone(broker);
-    Ok(call_shards(broker, context.user(), calls, Some(COMMIT_TIMEOUT), move |results| {
+    Ok(reads.send(broker, move |results| {
         let groups = group_ids.into_iter().zip(results).map(|(id, result)| {
             let operations = || owner.authorized_operations(&context, Resource::group(&id));
             let group = match group(&owner, &context, result) {
@@ -75,33 +74,27 @@ fn describe(
             };
             group.with_group_id(id)
         });
-        if kind == GroupKind::Consumer {
-            let response = ConsumerGroupDescribeResponse::default().with_groups(groups.collect());
-            return context.encode(&owner.metrics, &response);
-        }
-        let groups = groups.map(to_share_group).collect();
-        context.encode(&owner.metrics, &ShareGroupDescribeResponse::default().with_groups(groups))
+        let encoded = match kind {
+            GroupKind::Consumer => encode_each(&context.header, groups, |group, _| group),
+            GroupKind::Share => encode_each(&context.header, groups, |it, _| to_share_group(it)),
+        };
+        context.finish_encoded(&owner.metrics, encoded)
     }))
 }
 
-/// Returns a call for each group, which fails unless the client may describe the group.
-pub(super) fn describe_calls<'a>(
+/// Returns a read of each group, which fails unless the client may describe the group.
+pub(super) fn describe_reads<'a>(
     broker: &Broker,
     context: &RequestContext,
     group_ids: impl ExactSizeIterator<Item = &'a str>,
     request: impl Fn(String) -> GroupRequest,
-) -> Result<Vec<GroupCall>, RequestError> {
+) -> Result<GroupReads, RequestError> {
     context.check_items(group_ids.len())?;
-    let mut seen = BTreeSet::new();
-    let calls = group_ids.map(|id| {
-        match check_existing_group(broker, context, AclOperation::Describe, id) {
-            Err(code) => GroupCall::Failed(code),
-            // Each result may be as large as the whole group.
-            Ok(()) if !seen.insert(id) => GroupCall::Failed(ErrorCode::InvalidRequest),
-            Ok(()) => GroupCall::ForGroup(id.to_owned(), request(id.to_owned())),
-        }
+    let reads = group_ids.map(|id| {
+        check_existing_group(broker, context, AclOperation::Describe, id)?;
+        Ok((id, request(id.to_owned())))
     });
-    Ok(calls.collect())
+    Ok(GroupReads::of(broker, reads))
 }
 
 fn group(

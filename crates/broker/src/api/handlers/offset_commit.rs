@@ -106,7 +106,8 @@ fn check(
 ) -> (Vec<Option<ErrorCode>>, Vec<OffsetToCommit>) {
     let image = broker.image.load();
     let allowed = broker.require(context, AclOperation::Read, Resource::group(&request.group_id));
-    let (mut errors, mut offsets) = (Vec::new(), Vec::new());
+    let count = request.topics.iter().map(|topic| topic.partitions.len()).sum();
+    let (mut errors, mut offsets) = (Vec::with_capacity(count), Vec::with_capacity(count));
     for wanted in &request.topics {
         let topic = allowed.and_then(|()| find_authorized(broker, context, &image, wanted));
         for partition in &wanted.partitions {

@@ -1,23 +1,27 @@
 //! Handles OffsetFetch, which returns the committed offsets of groups.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use kafka_protocol::messages::{
-    GroupId, OffsetFetchRequest, OffsetFetchResponse, TopicName,
+    OffsetFetchRequest,
     offset_fetch_request::{OffsetFetchRequestGroup, OffsetFetchRequestTopics},
-    offset_fetch_response::{
-        OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponsePartitions,
-        OffsetFetchResponseTopic, OffsetFetchResponseTopics,
-    },
 };
 use tidelog_coordinator::{
     GroupRequest, GroupResponse,
-    request::{FetchOffsets, FetchedOffset, LogContent},
+    request::{FetchOffsets, FetchedOffset, LogContent, is_same_topic},
 };
-use tidelog_net::request_handler_trait::{CloseReason, Handled};
+use tidelog_net::request_handler_trait::Handled;
 use tidelog_peers::OffsetsQuery;
-use tidelog_protocol::{Outgoing, RequestError, extensions::mirror::GROUP_STARTS_TAG, request};
+use tidelog_protocol::{
+    Outgoing, RequestError,
+    extensions::mirror::GROUP_STARTS_TAG,
+    group_responses::{
+        self, FETCH_BATCHED_FROM, FETCH_ERROR_FROM, FETCH_TOPIC_IDS_FROM, GroupOffsets,
+        PartitionOffset, TopicOffsets,
+    },
+    request,
+};
 use tidelog_types::{
     ErrorCode, LeaderEpoch, Principal, TopicId, TopicIdPartition,
     acl::{AclOperation, Resource},
@@ -27,15 +31,10 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::{
     api::{
         broker::Broker,
-        handlers::{
-            group_api_helpers::{optional, string, text, topic_id, unexpected},
-            metadata::uuid,
-        },
+        handlers::group_api_helpers::{optional, string, topic_id, unexpected},
         request_context::RequestContext,
         routing::{
-            group_shard_routing::{
-                COMMIT_TIMEOUT, GroupCall, ShardResult, call_group, call_shards,
-            },
+            group_shard_routing::{GroupReads, ShardResult, call_group},
             shard_routing::Finished,
         },
     },
@@ -44,14 +43,6 @@ use crate::{
     partition::replica_manager::Topics,
 };
 
-/// The first version with a top-level error code.
-const ERROR_FROM: i16 = 2;
-/// First version with leader epochs (KIP-320).
-const LEADER_EPOCH_FROM: i16 = 5;
-/// The first version that can request several groups (KIP-709).
-const BATCHED_FROM: i16 = 8;
-/// First version that names topics by id (KIP-848).
-const TOPIC_IDS_FROM: i16 = 10;
 /// How long a request waits for the controller and for leaders. Some clients retry only briefly.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long it then waits to learn and store which partitions are empty.
@@ -64,7 +55,7 @@ struct RequestedGroup {
     allowed: Result<(), ErrorCode>,
     /// The name of each requested topic, in order, or its error. Empty if all of the group's
     /// offsets are requested.
-    names: Vec<Result<String, ErrorCode>>,
+    names: Vec<Result<Arc<str>, ErrorCode>>,
 }
 
 pub(crate) fn handle(
@@ -73,30 +64,24 @@ pub(crate) fn handle(
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let mut request: OffsetFetchRequest = request::decode(context.version(), body)?;
-    if context.version() < BATCHED_FROM {
+    if context.version() < FETCH_BATCHED_FROM {
         request.groups = vec![single_group(&mut request)];
     }
     broker.check_topic_items(&context, request.groups.iter().map(items).sum())?;
     let wanted = request.groups.into_iter().map(|group| authorize(broker, &context, group));
     let wanted: Vec<RequestedGroup> = wanted.collect();
     let with_starts = request.unknown_tagged_fields.contains_key(&GROUP_STARTS_TAG);
-    let mut seen = BTreeSet::new();
-    let calls = wanted.iter().map(|wanted| {
-        if let Err(code) = wanted.allowed {
-            return GroupCall::Failed(code);
-        }
-        // Reject duplicates, because each result may contain all of a group's offsets.
-        match seen.insert(wanted.group.group_id.as_str()) {
-            true => shard_call(wanted, request.require_stable, with_starts),
-            false => GroupCall::Failed(ErrorCode::InvalidRequest),
-        }
+    let reads = wanted.iter().map(|wanted| {
+        wanted.allowed?;
+        let read = shard_request(wanted, request.require_stable, with_starts);
+        Ok((wanted.group.group_id.as_str(), read))
     });
-    let calls = calls.collect();
+    let reads = GroupReads::of(broker, reads);
     let owner = Arc::clone(broker);
-    Ok(call_shards(broker, context.user(), calls, Some(COMMIT_TIMEOUT), move |mut results| {
+    Ok(reads.send(broker, move |mut results| {
         let is_open = |it: &FetchedOffset| it.needs_log_start || it.is_unknown || it.may_be_empty;
         if !results.iter_mut().flat_map(offsets_of).any(|it| is_open(it)) {
-            return Finished::Now(encode(&owner, &context, wanted, results));
+            return Finished::Now(Ok(encode(&owner, &context, &wanted, &results)));
         }
         for (wanted, result) in wanted.iter().zip(&mut results) {
             mark_unstored_empty_partitions(&owner, wanted.group.group_id.as_str(), result);
@@ -110,7 +95,7 @@ pub(crate) fn handle(
                 let group_id = wanted.group.group_id.as_str();
                 store_empty_partitions(&owner, context.user(), group_id, result, deadline).await;
             }
-            encode(&owner, &context, wanted, results)
+            Ok(encode(&owner, &context, &wanted, &results))
         }))
     }))
 }
@@ -236,16 +221,16 @@ fn offsets_of(result: &mut ShardResult) -> &mut [FetchedOffset] {
 fn encode(
     broker: &Broker,
     context: &RequestContext,
-    wanted: Vec<RequestedGroup>,
-    results: Vec<ShardResult>,
-) -> Result<Outgoing, CloseReason> {
+    wanted: &[RequestedGroup],
+    results: &[ShardResult],
+) -> Outgoing {
     // These topics are at least as new as the metadata that the coordinator validated any offset
     // with.
     let topics = broker.replicas.topics();
-    let groups = wanted.into_iter().zip(results);
+    let groups = wanted.iter().zip(results);
     let groups =
         groups.map(|(wanted, result)| group_result(broker, &topics, context, wanted, result));
-    context.encode(&broker.metrics, &respond(broker, context, groups.collect()))
+    context.finish(&broker.metrics, group_responses::offset_fetch(&context.header, groups))
 }
 
 /// Converts a request from before version 8 into its single group.
@@ -279,18 +264,18 @@ fn authorize(
     let name = |topic: &OffsetFetchRequestTopics| {
         allowed?;
         let name = match context.version() {
-            TOPIC_IDS_FROM.. => {
+            FETCH_TOPIC_IDS_FROM.. => {
                 let known = image.topics().get_by_id(topic_id(topic.topic_id));
                 known.ok_or(ErrorCode::UnknownTopicId)?.name()
             }
             _ => topic.name.as_str(),
         };
         broker.require(context, AclOperation::Describe, Resource::topic(name))?;
-        Ok(name.to_owned())
+        Ok(Arc::from(name))
     };
     let names: Vec<_> = group.topics.iter().flatten().map(name).collect();
     // Without its restored offsets, a consumer would apply `auto.offset.reset`.
-    let awaits_offsets = |name: &String| {
+    let awaits_offsets = |name: &Arc<str>| {
         image.topics().get(name).is_some_and(|it| image.backup().awaits_offsets(it.topic_id()))
     };
     if image.backup().restore().is_some() && names.iter().flatten().any(awaits_offsets) {
@@ -300,17 +285,20 @@ fn authorize(
     RequestedGroup { group, allowed, names }
 }
 
-fn shard_call(
+fn shard_request(
     RequestedGroup { group, names, .. }: &RequestedGroup,
     require_stable: bool,
     with_starts: bool,
-) -> GroupCall {
+) -> GroupRequest {
     let partitions = group.topics.as_ref().map(|topics| {
-        let known = topics.iter().zip(names).filter_map(|(topic, name)| {
-            let name = name.clone().ok()?;
-            Some(topic.partition_indexes.iter().map(move |index| (name.clone(), *index)))
-        });
-        known.flatten().collect()
+        let mut partitions = Vec::new();
+        for (topic, name) in topics.iter().zip(names) {
+            if let Ok(name) = name {
+                let indexes = topic.partition_indexes.iter();
+                partitions.extend(indexes.map(|index| (Arc::clone(name), *index)));
+            }
+        }
+        partitions
     });
     let fetch = FetchOffsets {
         group_id: string(&group.group_id),
@@ -319,54 +307,39 @@ fn shard_call(
         partitions,
         require_stable,
     };
-    let group_id = fetch.group_id.clone();
     match with_starts {
-        true => GroupCall::ForGroup(group_id, GroupRequest::FetchOffsetsWithStarts(fetch)),
-        false => GroupCall::ForGroup(group_id, GroupRequest::FetchOffsets(fetch)),
+        true => GroupRequest::FetchOffsetsWithStarts(fetch),
+        false => GroupRequest::FetchOffsets(fetch),
     }
 }
 
-/// One group's result, independent of the API version.
-struct GroupResult {
-    group_id: GroupId,
-    topics: Vec<TopicResult>,
-    code: ErrorCode,
-}
-
-struct TopicResult {
-    name: TopicName,
-    topic_id: TopicId,
-    partitions: Vec<(i32, Result<FetchedOffset, ErrorCode>)>,
-}
-
-fn group_result(
+fn group_result<'a>(
     broker: &Broker,
     known: &Topics,
     context: &RequestContext,
-    wanted: RequestedGroup,
-    result: ShardResult,
-) -> GroupResult {
-    let RequestedGroup { group, names, .. } = wanted;
-    let group_id = group.group_id;
-    let (fetched, code) = match result {
-        Ok(GroupResponse::FetchOffsets(Ok(fetched))) => (fetched, ErrorCode::None),
-        Ok(GroupResponse::FetchOffsets(Err(code))) => (Vec::new(), code),
-        Err(code) => (Vec::new(), retriable_code(code)),
-        Ok(other) => (Vec::new(), unexpected(&other)),
+    RequestedGroup { group, names, .. }: &'a RequestedGroup,
+    result: &'a ShardResult,
+) -> GroupOffsets<'a> {
+    let fetched = match result {
+        Ok(GroupResponse::FetchOffsets(fetched)) => fetched.as_deref().map_err(|code| *code),
+        Err(code) => Err(retriable_code(*code)),
+        Ok(other) => Err(unexpected(other)),
     };
-    let topics = match group.topics {
+    let wire_code = |code| context.error(&broker.metrics, code);
+    let topics = match (&group.topics, fetched) {
         // Version 1 has no top-level error code, so the error is reported for each partition.
-        Some(topics) if code == ErrorCode::None || context.version() < ERROR_FROM => {
-            requested_offsets(known, topics, names, fetched, code)
+        (Some(topics), _) if fetched.is_ok() || context.version() < FETCH_ERROR_FROM => {
+            requested_offsets(known, topics, names, fetched, wire_code)
         }
-        None if code == ErrorCode::None => {
-            let mut topics = all_offsets(known, fetched);
-            topics.retain(|topic| broker.may_list(context, Resource::topic(&topic.name)));
+        (None, Ok(fetched)) => {
+            let mut topics = all_offsets(known, fetched, wire_code);
+            topics.retain(|topic| broker.may_list(context, Resource::topic(topic.name)));
             topics
         }
-        Some(_) | None => Vec::new(),
+        _ => Vec::new(),
     };
-    GroupResult { group_id, topics, code }
+    let error_code = wire_code(fetched.err().unwrap_or(ErrorCode::None));
+    GroupOffsets { group_id: group.group_id.as_str(), topics, error_code }
 }
 
 /// Maps `COORDINATOR_NOT_AVAILABLE`, which the Java client treats as fatal for OffsetFetch only, to
@@ -379,165 +352,71 @@ fn retriable_code(code: ErrorCode) -> ErrorCode {
 }
 
 /// Returns the results for the requested topics. As in Kafka, refused topics come last.
-fn requested_offsets(
+fn requested_offsets<'a>(
     known: &Topics,
-    topics: Vec<OffsetFetchRequestTopics>,
-    names: Vec<Result<String, ErrorCode>>,
-    fetched: Vec<FetchedOffset>,
-    code: ErrorCode,
-) -> Vec<TopicResult> {
-    let mut fetched = fetched.into_iter();
-    let mut named: Vec<_> = topics.into_iter().zip(names).collect();
+    topics: &'a [OffsetFetchRequestTopics],
+    names: &[Result<Arc<str>, ErrorCode>],
+    fetched: Result<&'a [FetchedOffset], ErrorCode>,
+    wire_code: impl Fn(ErrorCode) -> i16,
+) -> Vec<TopicOffsets<'a>> {
+    let mut rest = fetched.unwrap_or_default().iter();
+    let mut named = Vec::from_iter(topics.iter().zip(names));
     named.sort_by_key(|(_, name)| name.is_err());
     let results = named.into_iter().map(|(topic, name)| {
         let wanted_id = topic_id(topic.topic_id);
-        let partitions = topic.partition_indexes.into_iter().map(|index| {
-            let result = match (&name, code) {
-                (Err(code), ErrorCode::None) => Err(*code),
-                (Ok(_), ErrorCode::None) => {
-                    let offset = fetched.next().ok_or(ErrorCode::UnknownServerError);
-                    offset.map(|offset| of_this_topic(known, offset, wanted_id))
-                }
-                (_, code) => Err(code),
-            };
-            (index, result)
+        let error = fetched.err().or(name.as_ref().err().copied());
+        let live_id = name.as_ref().ok().and_then(|name| Some(known.named(name).ok()?.id));
+        let live_id = live_id.filter(|id| wanted_id.is_zero() || wanted_id == *id);
+        let partitions = topic.partition_indexes.iter().map(|&index| {
+            if let Some(code) = error {
+                return no_offset(index, wire_code(code));
+            }
+            let offset = rest.next().expect("each requested partition must have a result");
+            match live_id {
+                Some(id) if belongs_to(offset, id) => to_wire(offset, &wire_code),
+                _ => no_offset(index, wire_code(offset.error_code)),
+            }
         });
         let partitions = partitions.collect();
-        TopicResult { name: topic.name, topic_id: wanted_id, partitions }
+        TopicOffsets { name: topic.name.as_str(), topic_id: wanted_id, partitions }
     });
     results.collect()
 }
 
-/// Returns the id of the topic that an offset belongs to, or `None` if that topic was deleted. The
-/// coordinator deletes such offsets, but not while its disk is full.
-fn live_topic_id(known: &Topics, fetched: &FetchedOffset) -> Option<TopicId> {
-    let topic_id = known.named(&fetched.topic).ok()?.id;
-    (fetched.topic_id.is_zero() || fetched.topic_id == topic_id).then_some(topic_id)
-}
-
-/// Clears an offset that was committed for an earlier topic of the same name.
-fn of_this_topic(known: &Topics, fetched: FetchedOffset, wanted_id: TopicId) -> FetchedOffset {
-    match live_topic_id(known, &fetched) {
-        Some(topic_id) if wanted_id.is_zero() || wanted_id == topic_id => fetched,
-        Some(_) | None => FetchedOffset {
-            offset: None,
-            leader_epoch: LeaderEpoch::NONE,
-            metadata: String::new(),
-            ..fetched
-        },
-    }
-}
-
 /// Returns a group's offsets in all topics that exist.
-fn all_offsets(known: &Topics, fetched: Vec<FetchedOffset>) -> Vec<TopicResult> {
-    let mut topics: Vec<TopicResult> = Vec::new();
-    for offset in fetched {
-        let Some(topic_id) = live_topic_id(known, &offset) else { continue };
-        if topics.last().is_none_or(|last| *last.name.0 != *offset.topic) {
-            let name = TopicName(text(offset.topic.clone()));
-            topics.push(TopicResult { name, topic_id, partitions: Vec::new() });
-        }
-        let topic = topics.last_mut().expect("the topic list must not be empty");
-        topic.partitions.push((offset.partition, Ok(offset)));
-    }
-    topics
-}
-
-fn respond(
-    broker: &Broker,
-    context: &RequestContext,
-    groups: Vec<GroupResult>,
-) -> OffsetFetchResponse {
-    let response = OffsetFetchResponse::default();
-    if context.version() >= BATCHED_FROM {
-        let groups = groups.into_iter().map(|result| group(broker, context, result));
-        return response.with_groups(groups.collect());
-    }
-    let result = groups.into_iter().next().expect("OffsetFetch must have a result for its group");
-    let topics = result.topics.into_iter().map(|topic| old_topic(broker, context, topic));
-    let response = response.with_topics(topics.collect());
-    let error_code = context.error(&broker.metrics, result.code);
-    match context.version() {
-        ERROR_FROM.. => response.with_error_code(error_code),
-        _ => response,
-    }
-}
-
-fn group(
-    broker: &Broker,
-    context: &RequestContext,
-    result: GroupResult,
-) -> OffsetFetchResponseGroup {
-    let topics = result.topics.into_iter().map(|result| {
-        let partitions = result.partitions.into_iter().map(|(index, fetched)| {
-            let fields = OffsetFields::of(broker, context, fetched);
-            OffsetFetchResponsePartitions::default()
-                .with_partition_index(index)
-                .with_committed_offset(fields.offset)
-                .with_committed_leader_epoch(fields.leader_epoch)
-                .with_metadata(Some(text(fields.metadata)))
-                .with_error_code(fields.error_code)
-        });
-        let partitions = partitions.collect();
-        let topic = OffsetFetchResponseTopics::default().with_partitions(partitions);
-        match context.version() {
-            TOPIC_IDS_FROM.. => topic.with_topic_id(uuid(result.topic_id)),
-            _ => topic.with_name(result.name),
-        }
+fn all_offsets<'a>(
+    known: &Topics,
+    fetched: &'a [FetchedOffset],
+    wire_code: impl Fn(ErrorCode) -> i16,
+) -> Vec<TopicOffsets<'a>> {
+    let topics = fetched.chunk_by(|a, b| is_same_topic(&a.topic, &b.topic));
+    let topics = topics.filter_map(|offsets| {
+        let name = &*offsets[0].topic;
+        let topic_id = known.named(name).ok()?.id;
+        let live = offsets.iter().filter(|offset| belongs_to(offset, topic_id));
+        let mut partitions = Vec::with_capacity(offsets.len());
+        partitions.extend(live.map(|offset| to_wire(offset, &wire_code)));
+        (!partitions.is_empty()).then_some(TopicOffsets { name, topic_id, partitions })
     });
-    OffsetFetchResponseGroup::default()
-        .with_group_id(result.group_id)
-        .with_topics(topics.collect())
-        .with_error_code(context.error(&broker.metrics, result.code))
+    topics.collect()
 }
 
-fn old_topic(
-    broker: &Broker,
-    context: &RequestContext,
-    result: TopicResult,
-) -> OffsetFetchResponseTopic {
-    let partitions = result.partitions.into_iter().map(|(index, fetched)| {
-        let fields = OffsetFields::of(broker, context, fetched);
-        let leader_epoch = match context.version() {
-            LEADER_EPOCH_FROM.. => fields.leader_epoch,
-            _ => LeaderEpoch::NONE.0,
-        };
-        OffsetFetchResponsePartition::default()
-            .with_partition_index(index)
-            .with_committed_offset(fields.offset)
-            .with_committed_leader_epoch(leader_epoch)
-            .with_metadata(Some(text(fields.metadata)))
-            .with_error_code(fields.error_code)
-    });
-    let partitions = partitions.collect();
-    OffsetFetchResponseTopic::default().with_name(result.name).with_partitions(partitions)
+/// Returns false for an offset that was committed for an earlier topic of the same name. The
+/// coordinator deletes such offsets, but not while its disk is full.
+fn belongs_to(fetched: &FetchedOffset, topic_id: TopicId) -> bool {
+    fetched.topic_id == topic_id || fetched.topic_id.is_zero()
 }
 
-/// The response fields for one partition.
-struct OffsetFields {
-    offset: i64,
-    leader_epoch: i32,
-    metadata: String,
-    error_code: i16,
+fn to_wire(fetched: &FetchedOffset, wire_code: impl Fn(ErrorCode) -> i16) -> PartitionOffset<'_> {
+    let empty = no_offset(fetched.partition, wire_code(fetched.error_code));
+    let Some(offset) = fetched.offset else { return empty };
+    let leader_epoch = fetched.leader_epoch.0;
+    PartitionOffset { offset: offset.0, leader_epoch, metadata: &fetched.metadata, ..empty }
 }
 
-impl OffsetFields {
-    fn of(
-        broker: &Broker,
-        context: &RequestContext,
-        fetched: Result<FetchedOffset, ErrorCode>,
-    ) -> OffsetFields {
-        let none = (-1, LeaderEpoch::NONE.0, String::new());
-        let ((offset, leader_epoch, metadata), code) = match fetched {
-            Err(code) => (none, code),
-            Ok(FetchedOffset { offset: None, error_code, .. }) => (none, error_code),
-            Ok(FetchedOffset {
-                offset: Some(offset), leader_epoch, metadata, error_code, ..
-            }) => ((offset.0, leader_epoch.0, metadata), error_code),
-        };
-        let error_code = context.error(&broker.metrics, code);
-        OffsetFields { offset, leader_epoch, metadata, error_code }
-    }
+fn no_offset(index: i32, error_code: i16) -> PartitionOffset<'static> {
+    let leader_epoch = LeaderEpoch::NONE.0;
+    PartitionOffset { index, offset: -1, leader_epoch, metadata: "", error_code }
 }
 
 #[cfg(test)]

@@ -19,7 +19,10 @@ use tidelog_metadata::{AlterScramCredential, ControllerError, ScramChange};
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request, user_import};
 use tidelog_security::sasl::scram::derive_credential;
-use tidelog_types::{ErrorCode, scram_credential::ScramMechanism};
+use tidelog_types::{
+    ErrorCode,
+    scram_credential::{ScramCredential, ScramMechanism},
+};
 
 use crate::api::{
     broker::Broker,
@@ -36,21 +39,11 @@ pub(crate) fn describe(
     let named = request.users.unwrap_or_default();
     context.check_items(named.len())?;
     let image = broker.image.load();
-    let mut mentions: BTreeMap<&str, usize> = BTreeMap::new();
-    named.iter().for_each(|user| *mentions.entry(user.name.as_str()).or_default() += 1);
-    if named.is_empty() {
-        mentions.extend(image.scram().iter().map(|(user, ..)| (user, 1)));
-    }
-    let results = mentions.into_iter().map(|(user, mentions)| {
-        let infos = ScramMechanism::ALL.into_iter().filter_map(|mechanism| {
-            let iterations = image.scram().credential(user, mechanism)?.iterations.cast_signed();
-            Some(
-                CredentialInfo::default()
-                    .with_mechanism(mechanism.code())
-                    .with_iterations(iterations),
-            )
-        });
-        let infos: Vec<_> = infos.collect();
+    let info = |mechanism: ScramMechanism, credential: &ScramCredential| {
+        let iterations = credential.iterations.cast_signed();
+        CredentialInfo::default().with_mechanism(mechanism.code()).with_iterations(iterations)
+    };
+    let describe = |user: &str, mentions: usize, infos: Vec<CredentialInfo>| {
         let result = DescribeUserScramCredentialsResult::default()
             .with_user(StrBytes::from_string(user.to_owned()));
         let (code, text) = match (mentions, infos.is_empty()) {
@@ -61,10 +54,24 @@ pub(crate) fn describe(
         result
             .with_error_code(context.error(&broker.metrics, code))
             .with_error_message(Some(text.into()))
-    });
+    };
+    let mut results = Vec::new();
+    if named.is_empty() {
+        for of_user in Vec::from_iter(image.scram().iter()).chunk_by(|a, b| a.0 == b.0) {
+            let infos = of_user.iter().map(|(_, mechanism, keys)| info(*mechanism, keys));
+            results.push(describe(of_user[0].0, 1, infos.collect()));
+        }
+    }
+    let mut mentions: BTreeMap<&str, usize> = BTreeMap::new();
+    named.iter().for_each(|user| *mentions.entry(user.name.as_str()).or_default() += 1);
+    for (user, mentions) in mentions {
+        let find = |mechanism| Some(info(mechanism, image.scram().credential(user, mechanism)?));
+        let infos = ScramMechanism::ALL.into_iter().filter_map(find);
+        results.push(describe(user, mentions, infos.collect()));
+    }
     let response = DescribeUserScramCredentialsResponse::default()
         .with_error_message(None)
-        .with_results(results.collect());
+        .with_results(results);
     Ok(context.respond(&broker.metrics, &response))
 }
 

@@ -20,11 +20,11 @@ use tidelog_types::{
 use crate::api::{
     broker::Broker,
     handlers::{
-        group_api_helpers::unexpected, modern_group_describe::describe_calls,
+        group_api_helpers::unexpected, modern_group_describe::describe_reads,
         streams_heartbeat::authorize_topics,
     },
     request_context::{RequestContext, message},
-    routing::group_shard_routing::{COMMIT_TIMEOUT, ShardResult, call_shards},
+    routing::group_shard_routing::ShardResult,
 };
 
 pub(crate) fn handle(
@@ -34,12 +34,12 @@ pub(crate) fn handle(
 ) -> Result<Handled, RequestError> {
     let request = DescribeRequest::decode(context.version(), &body)?;
     let ids = request.group_ids.iter().map(String::as_str);
-    let calls = describe_calls(broker, &context, ids, GroupRequest::DescribeStreams)?;
+    let reads = describe_reads(broker, &context, ids, GroupRequest::DescribeStreams)?;
     if broker.image.load().features().are_streams_groups_off() {
         return Ok(refuse(broker, &context, &request));
     }
     let owner = Arc::clone(broker);
-    Ok(call_shards(broker, context.user(), calls, Some(COMMIT_TIMEOUT), move |results| {
+    Ok(reads.send(broker, move |results| {
         let groups = request.group_ids.iter().zip(results).map(|(id, result)| {
             let named = GroupDescription { group_id: id.clone(), ..GroupDescription::default() };
             let operations = || owner.authorized_operations(&context, Resource::group(id));

@@ -92,7 +92,7 @@ enum PendingResult<Response> {
 
 struct ShardReply<Response, F> {
     results: Vec<PendingResult<Response>>,
-    /// The number of leading results that are ready.
+    /// The number of trailing results that are ready.
     ready_count: usize,
     deadline: Option<Instant>,
     finish: Option<F>,
@@ -107,7 +107,9 @@ where
     fn finish(&mut self, pending_code: ErrorCode) -> Finished {
         let result = self.results.drain(..).map(|slot| match slot {
             PendingResult::Ready(result) => result,
-            PendingResult::Waiting(_) => Err(pending_code),
+            PendingResult::Waiting(mut receiver) => {
+                receiver.try_recv().unwrap_or(Err(pending_code))
+            }
         });
         let finish = self.finish.take().expect("a completed response must not be polled again");
         finish(result.collect())
@@ -123,7 +125,9 @@ where
         if let Some(later) = &mut self.later {
             return later.as_mut().poll(context);
         }
-        while let Some(slot) = self.results.get_mut(self.ready_count) {
+        // The shards respond mostly in order. So waiting for the last result first wakes this task
+        // once, and not for each result.
+        for slot in self.results.iter_mut().rev().skip(self.ready_count) {
             if let PendingResult::Waiting(receiver) = slot {
                 let Poll::Ready(result) = Pin::new(receiver).poll(context) else {
                     return Poll::Pending;

@@ -168,7 +168,8 @@ impl Shard for GroupShard {
             GroupRequest::ResetOffsets(request) => request.commit.offsets.as_slice(),
             _ => &[],
         };
-        offsets.iter().map(|offset| (&*offset.topic, offset.topic_id))
+        let by_topic = offsets.chunk_by(|a, b| a.topic_id == b.topic_id && a.topic == b.topic);
+        by_topic.map(|offsets| (&*offsets[0].topic, offsets[0].topic_id))
     }
 
     fn too_large(request: &GroupRequest) -> ErrorCode {
@@ -200,6 +201,7 @@ impl Shard for GroupShard {
             | GroupRequest::DescribeReset(_)
             | GroupRequest::Progress(..)
             | GroupRequest::List(_)
+            | GroupRequest::Reads(_)
             | GroupRequest::Describe { .. }
             | GroupRequest::Delete { .. } => ErrorCode::UnknownServerError,
         }

@@ -211,7 +211,8 @@ impl<S: Shard> ActiveShard<S> {
         let id = RequestId(self.next_request);
         self.next_request += 1;
         let plan = self.shard.plan(id, request, now, self.position());
-        if let Some(code) = self.check_writable(request, &plan, append_error) {
+        let records = Vec::from_iter(plan.events.iter().filter_map(S::logged));
+        if let Some(code) = self.check_writable(request, &records, append_error) {
             // The request may have been a heartbeat, whose member must not expire for this.
             if append_error.is_some() {
                 self.timers_paused_until = now.elapsed + OVERDUE_MAX;
@@ -232,7 +233,7 @@ impl<S: Shard> ActiveShard<S> {
             self.pending.close_batch();
         }
         let from_bytes = is_charged.then(|| self.entry_bytes(entry_id));
-        self.apply_plan(plan, now);
+        self.apply_plan(plan, records, now);
         if let Some(from_bytes) = from_bytes
             && let Some((entry_id, to_bytes)) = self.shard.entry_memory(entry_id)
         {
@@ -341,17 +342,16 @@ impl<S: Shard> ActiveShard<S> {
     fn check_writable(
         &self,
         request: &S::Request,
-        plan: &Plan<S>,
+        records: &[Logged],
         append_error: Option<ErrorCode>,
     ) -> Option<ErrorCode> {
-        let mut records = plan.events.iter().filter_map(S::logged);
         match append_error {
-            Some(code) => records.next().map(|_| code),
+            Some(code) => records.first().map(|_| code),
             None => {
-                let is_split = S::needs_one_batch(request)
-                    && !fit_one_batch(records.clone(), self.batch_bytes_max);
+                let is_split =
+                    S::needs_one_batch(request) && !fit_one_batch(records, self.batch_bytes_max);
                 let too_large =
-                    is_split || records.any(|record| !fits(&record, self.batch_bytes_max));
+                    is_split || records.iter().any(|record| !fits(record, self.batch_bytes_max));
                 too_large.then(|| S::too_large(request))
             }
         }
@@ -360,7 +360,8 @@ impl<S: Shard> ActiveShard<S> {
     /// Applies a plan that can't be rejected.
     fn run(&mut self, plan: Plan<S>, now: Now) {
         self.report(&plan);
-        self.apply_plan(plan, now);
+        let records = plan.events.iter().filter_map(S::logged).collect();
+        self.apply_plan(plan, records, now);
     }
 
     fn report(&self, plan: &Plan<S>) {
@@ -368,15 +369,13 @@ impl<S: Shard> ActiveShard<S> {
     }
 
     /// Replays a plan, and parks its responses and effects until all records that it could have
-    /// seen are committed.
-    fn apply_plan(&mut self, plan: Plan<S>, now: Now) {
+    /// seen are committed. `records` are its encoded events.
+    fn apply_plan(&mut self, plan: Plan<S>, records: Vec<Logged>, now: Now) {
         let Plan { events, replies, effects, .. } = plan;
-        for event in &events {
-            if let Some(logged) = S::logged(event) {
-                self.pending.push(&logged, now.wall_ms, self.batch_bytes_max);
-            }
-            self.shard.replay(event);
+        for record in records {
+            self.pending.push(&record, now.wall_ms, self.batch_bytes_max);
         }
+        events.iter().for_each(|event| self.shard.replay(event));
         let parked = match self.in_flight.back_mut() {
             _ if !self.pending.is_empty() => &mut self.pending_outputs,
             Some(newest) => &mut newest.outputs,

@@ -91,9 +91,9 @@ pub(crate) fn fits(logged: &Logged, batch_bytes_max: usize) -> bool {
 }
 
 /// Returns whether these records stay together if the first one begins a batch.
-pub(crate) fn fit_one_batch(records: impl Iterator<Item = Logged>, batch_bytes_max: usize) -> bool {
+pub(crate) fn fit_one_batch(records: &[Logged], batch_bytes_max: usize) -> bool {
     let mut trial = BatchAccumulator::default();
-    records.for_each(|record| trial.push(&record, 0, batch_bytes_max));
+    records.iter().for_each(|record| trial.push(record, 0, batch_bytes_max));
     trial.closed.is_empty()
 }
 

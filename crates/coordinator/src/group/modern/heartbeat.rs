@@ -1,5 +1,6 @@
 //! ConsumerGroupHeartbeat and ShareGroupHeartbeat: members join, report and leave with one request.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -180,6 +181,15 @@ impl ModernGroup {
         has_all_fields || request.member_epoch != self.assignment_of(member_id).epoch
     }
 
+    /// Returns another member's copy of these topics, if the first member has the same. Members
+    /// usually do, and the assignor then needn't compare their names.
+    fn shared(&self, topics: BTreeSet<Arc<str>>) -> Arc<BTreeSet<Arc<str>>> {
+        match self.members.get_min() {
+            Some((_, first)) if *first.topics == topics => Arc::clone(&first.topics),
+            _ => Arc::new(topics),
+        }
+    }
+
     /// Returns the member with the request's changes. A join replaces all that was known.
     fn updated_member(&self, request: &MemberHeartbeat) -> MemberSubscription {
         let known = self.members.get(request.member_id.as_str());
@@ -193,7 +203,7 @@ impl ModernGroup {
             rack_id: text(&request.rack_id).or(known.rack_id),
             client_id: request.client_id.as_str().into(),
             client_host: request.client_host.as_str().into(),
-            topics: request.topics.as_ref().map(names).map_or(known.topics, Arc::new),
+            topics: request.topics.as_ref().map(names).map_or(known.topics, |it| self.shared(it)),
             pattern: pattern.or(known.pattern).filter(|pattern| !pattern.is_empty()),
             rebalance_timeout_ms: request
                 .rebalance_timeout_ms

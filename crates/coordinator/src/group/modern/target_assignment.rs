@@ -20,6 +20,8 @@ use crate::shard::RebalanceCause;
 /// The pause between two assignments, for each partition and member. It bounds the share of the
 /// coordinator's time that a large group takes while many members join.
 const PAUSE_PER_ITEM: Duration = Duration::from_micros(10);
+/// How many topics in the members' subscriptions cost an assignor as much as one partition.
+const TOPICS_PER_ITEM: usize = 16;
 /// The epoch of a new group's first assignment, as in Kafka.
 pub(crate) const FIRST_EPOCH: i32 = 2;
 
@@ -75,7 +77,9 @@ impl ModernPlanner<'_> {
             members.len(),
             "the assignor didn't return one assignment for each member"
         );
-        let items: usize = targets.iter().map(|target| 1 + target.len()).sum();
+        let assigned: usize = targets.iter().map(|target| 1 + target.len()).sum();
+        let topics = spec.members.iter().map(|it| spec.subscriptions[it.subscription].len());
+        let items = assigned + topics.sum::<usize>() / TOPICS_PER_ITEM;
         for (((member_id, _), spec), target) in members.iter().zip(&spec.members).zip(targets) {
             if target != *spec.previous {
                 self.record(ModernRecord::Target(Arc::clone(member_id), Some(Arc::new(target))));
@@ -107,16 +111,20 @@ impl ModernPlanner<'_> {
         topics.sort_unstable();
         let index_of = |name: &Arc<str>| topics.binary_search(&self.metadata.topic(name)?).ok();
         let (mut subscriptions, mut known) = (Vec::new(), BTreeMap::new());
+        let mut by_address = BTreeMap::new();
         let members = members.iter().map(|&(member_id, member)| {
+            let add = || {
+                let mut indexes: Vec<_> = group.topics_of(member).filter_map(index_of).collect();
+                indexes.sort_unstable();
+                indexes.dedup();
+                subscriptions.push(indexes);
+                subscriptions.len() - 1
+            };
+            // Comparing the names of each member's topics would take longer than the assignor.
             let subscription =
-                known.entry((&member.topics, &member.pattern)).or_insert_with(|| {
-                    let mut indexes: Vec<_> =
-                        group.topics_of(member).filter_map(index_of).collect();
-                    indexes.sort_unstable();
-                    indexes.dedup();
-                    subscriptions.push(indexes);
-                    subscriptions.len() - 1
-                });
+                by_address.entry((Arc::as_ptr(&member.topics), &member.pattern)).or_insert_with(
+                    || *known.entry((&member.topics, &member.pattern)).or_insert_with(add),
+                );
             let previous = group.targets.get(member_id).map_or(&NO_PARTITIONS, Arc::as_ref);
             MemberSpec { subscription: *subscription, previous }
         });
@@ -132,15 +140,15 @@ impl ModernPlanner<'_> {
 impl ModernGroup {
     /// Returns the assignor that most members name.
     pub(super) fn assignor(&self) -> Assignor {
-        let votes = |assignor: Assignor| {
-            let named = self.members.values().filter_map(|member| member.assignor.as_deref());
-            named.filter(|name| *name == assignor.name()).count()
-        };
-        match self.kind {
-            GroupKind::Share => Assignor::Simple,
-            _ if votes(Assignor::Range) > votes(Assignor::Uniform) => Assignor::Range,
-            GroupKind::Consumer => Assignor::Uniform,
+        if self.kind == GroupKind::Share {
+            return Assignor::Simple;
         }
+        let (mut range, mut uniform) = (0, 0);
+        for name in self.members.values().filter_map(|member| member.assignor.as_deref()) {
+            range += usize::from(name == Assignor::Range.name());
+            uniform += usize::from(name == Assignor::Uniform.name());
+        }
+        if range > uniform { Assignor::Range } else { Assignor::Uniform }
     }
 
     /// Returns the topics that a member subscribes to, by name or by pattern.

@@ -178,7 +178,7 @@ impl GroupTest {
 
     /// Requests more partitions than exist, and returns those that start at their first record.
     fn added(&mut self) -> Result<Vec<i32>, ErrorCode> {
-        let partitions = Some((0..9).map(|index| (TOPIC.to_owned(), index)).collect());
+        let partitions = Some((0..9).map(|index| (TOPIC.into(), index)).collect());
         let response =
             self.call(GroupRequest::FetchOffsets(FetchOffsets { partitions, ..fetch_all(GROUP) }));
         let GroupResponse::FetchOffsets(fetched) = response else { panic!("{response:?}") };

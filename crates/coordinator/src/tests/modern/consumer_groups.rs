@@ -325,3 +325,14 @@ fn an_assignment_lists_each_partition_under_its_own_topic() {
     let listed = crate::modern_request::by_topic(&[id(0), id(1), other]);
     assert_eq!(listed, [(TOPIC_ID, vec![0, 1]), (other.topic_id, vec![5])]);
 }
+
+#[test]
+fn members_with_the_same_topics_share_one_copy_of_them() {
+    let mut test = with_partitions(3);
+    for member_id in ["b", "c", "a"] {
+        test.beat(full(member_id, 0, &[])).unwrap();
+    }
+    let members = test.consumer_group().unwrap().members;
+    let addresses = Vec::from_iter(members.iter().map(|it| Arc::as_ptr(&it.subscription.topics)));
+    assert_eq!(addresses, [addresses[0]; 3]);
+}

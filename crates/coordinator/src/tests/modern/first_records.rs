@@ -348,7 +348,7 @@ impl Scenario {
     }
 
     fn read_from_start(&mut self, topic: &str) -> Vec<i32> {
-        let partitions = Some(vec![(topic.to_owned(), 0), (topic.to_owned(), 1)]);
+        let partitions = Some(vec![(topic.into(), 0), (topic.into(), 1)]);
         let fetch = GroupRequest::FetchOffsets(FetchOffsets { partitions, ..fetch_all(GROUP) });
         let GroupResponse::FetchOffsets(Ok(fetched)) = self.test.call(fetch) else { panic!() };
         let from_start = |it: &FetchedOffset| it.needs_log_start.then_some(it.partition);

@@ -76,7 +76,7 @@ impl OffsetFetch {
             group_id: GROUP.to_owned(),
             member_id: None,
             member_epoch: -1,
-            partitions: Some(inputs.iter().map(|input| (TOPIC.to_owned(), *input)).collect()),
+            partitions: Some(inputs.iter().map(|input| (TOPIC.into(), *input)).collect()),
             require_stable: self.require_stable,
         })
     }

@@ -68,9 +68,26 @@ pub(crate) struct MaxTimestampCandidates {
 }
 
 impl MaxTimestampCandidates {
+    /// Returns the candidates among these batches, which are in offset order.
+    pub(crate) fn among<'a>(entries: impl Iterator<Item = &'a Entry>) -> Vec<Entry> {
+        let mut found = MaxTimestampCandidates::default();
+        let (mut best, mut best_ms) = (None, None);
+        for entry in entries {
+            let batch_header = entry.batch_header();
+            if batch_header.may_hide_max_timestamp() {
+                found.add(entry);
+            } else if Some(batch_header.latest_timestamp()) > best_ms {
+                // A copy of each better batch would cost more than this whole loop.
+                (best, best_ms) = (Some(entry), Some(batch_header.latest_timestamp()));
+            }
+        }
+        found.best_known = best.cloned();
+        found.into_entries()
+    }
+
     /// Adds a batch if it may hold the record. Of the batches without a max timestamp, only the
     /// most recent are kept.
-    pub(crate) fn add(&mut self, entry: &Entry) {
+    fn add(&mut self, entry: &Entry) {
         let rank = |entry: &Entry| {
             let batch_header = entry.batch_header();
             (batch_header.latest_timestamp(), Reverse(batch_header.base_offset))
@@ -90,7 +107,7 @@ impl MaxTimestampCandidates {
     }
 
     /// Returns the candidates in offset order.
-    pub(crate) fn into_entries(self) -> Vec<Entry> {
+    fn into_entries(self) -> Vec<Entry> {
         let mut entries: Vec<Entry> = self.unknown.into_iter().chain(self.best_known).collect();
         entries.sort_by_key(|entry| entry.batch_header().base_offset);
         entries
@@ -136,17 +153,24 @@ impl SegmentReader {
     }
 
     /// Returns the batches between `from` and `upper` that may hold the record with the largest
-    /// timestamp. Ties go to the earliest offset.
+    /// timestamp. Ties go to the earliest offset. Batches that are known to end before `least_ms`
+    /// are not read.
     ///
     /// # Errors
     /// See [`ReadError`].
-    pub fn find_max_timestamp(&self, from: Offset, upper: Offset) -> Result<Vec<Entry>, ReadError> {
+    pub fn find_max_timestamp(
+        &self,
+        least_ms: Option<i64>,
+        from: Offset,
+        upper: Offset,
+    ) -> Result<Vec<Entry>, ReadError> {
         self.load_summaries(Offset::ZERO, |_| false)?;
         let view = self.open_view()?;
         let from = view.start.max(from);
         let mut greatest: Option<i64> = None;
         for (segment, end) in Vec::from_iter(self.segments_below(&view, upper)).into_iter().rev() {
-            if Some(self.max_timestamp_of(segment, end)?) > greatest {
+            let segment_ms = Some(self.max_timestamp_of(segment, end)?);
+            if segment_ms > greatest && segment_ms >= least_ms {
                 greatest = greatest.max(self.max_timestamp_in(segment, from, end, upper)?);
             }
         }
@@ -158,7 +182,7 @@ impl SegmentReader {
                 true
             })?;
         }
-        if let Some(greatest) = greatest
+        if let Some(greatest) = greatest.filter(|_| greatest >= least_ms)
             && let Some(first) = self.first_at_or_after(&view, greatest, from, upper)?
         {
             found.add(&first);
@@ -184,8 +208,8 @@ impl SegmentReader {
             let reaches = |interval: &IndexInterval| interval.max_timestamp >= timestamp_ms;
             let first = segment.first_interval(self.files(), end, reaches);
             let Some(first) = first.map_err(|e| io_error(segment, end, e))? else { continue };
-            let from = first.base.max(from);
-            if let Some(found) = self.find(segment, end, from, upper, &mut late_enough)? {
+            let offsets = first.base.max(from)..upper;
+            if let Some(found) = self.find(segment, end, offsets, Some(first), &mut late_enough)? {
                 return Ok(Some(found));
             }
         }
@@ -197,19 +221,23 @@ impl SegmentReader {
         Ok(extent.open.max_timestamp)
     }
 
-    /// Returns a segment's first batch between `from` and `upper` for which `wanted` is true,
-    /// visiting batches in order.
+    /// Returns a segment's first batch in `offsets` for which `wanted` is true, visiting batches in
+    /// order. If the interval `known` has the first offset, it saves a read of the index.
     fn find(
         &self,
         segment: &Segment,
         end: Offset,
-        from: Offset,
-        upper: Offset,
+        offsets: Range<Offset>,
+        known: Option<IndexInterval>,
         wanted: &mut dyn FnMut(&BatchHeader) -> bool,
     ) -> Result<Option<Entry>, ReadError> {
+        let Range { start: from, end: upper } = offsets;
         let mut next = from;
         while next < end.min(upper) {
-            let intervals = self.intervals(segment, end, next, 0)?;
+            let intervals = match known.filter(|known| (known.base..known.next).contains(&next)) {
+                Some(known) => vec![known],
+                None => self.intervals(segment, end, next, 0)?,
+            };
             let region = self.region(segment, end, &intervals)?;
             for (range, batch_header) in self.verified_batches(&region.bytes, &intervals[0])? {
                 if batch_header.next_offset() > upper {
@@ -236,6 +264,11 @@ impl SegmentReader {
         let mut greatest = None;
         let mut next = segment.base;
         if start <= segment.base {
+            let extent =
+                segment.extent(self.files(), end).map_err(|e| io_error(segment, end, e))?;
+            if extent.end() <= upper.min(end) {
+                return Ok(Some(extent.open.max_timestamp));
+            }
             let partial = |interval: &IndexInterval| interval.next > upper.min(end);
             let partial = segment.first_interval(self.files(), end, partial);
             match partial.map_err(|error| io_error(segment, end, error))? {
@@ -249,7 +282,7 @@ impl SegmentReader {
             }
         }
         // The predicate never matches, so every batch is visited.
-        self.find(segment, end, next.max(start), upper, &mut |batch_header| {
+        self.find(segment, end, next.max(start)..upper, None, &mut |batch_header| {
             let found = (batch_header.records_count > 0).then_some(batch_header.latest_timestamp());
             greatest = greatest.max(found);
             false

@@ -20,13 +20,15 @@ use super::{
     inject::{Damage, DamageSite, is_wal},
 };
 use crate::{
-    Log, LogSettings, ReadError, ReadOutcome, Recovered, SteppedWal, WalConfig,
+    Log, LogSettings, ReadError, ReadOutcome, Recovered,
+    SearchTarget::{AtOrAfter, MaxTimestamp},
+    SteppedWal, WalConfig,
     files::segment::base_of,
     formats::index::{ENTRY_BYTES, IndexInterval, entries_in},
     inspect,
     tests::{
         model::Random,
-        support::{config_for, id, metrics, small_config},
+        support::{config_for, id, metrics, search_once, small_config},
     },
 };
 
@@ -334,12 +336,9 @@ fn read(wal: &mut SteppedWal, log: &Log, from: Offset) -> Result<Vec<u8>, ReadEr
 /// Checks that timestamp searches complete, and succeed unless the log is damaged.
 fn search(wal: &mut SteppedWal, log: &Log, served: &Served) -> Result<(), String> {
     let (start, end) = (log.log_start_offset(), log.log_end_offset());
-    for timestamp_ms in [0, 100, i64::MAX] {
+    for target in [AtOrAfter(0), AtOrAfter(100), MaxTimestamp] {
         let (done, response) = slot();
-        match timestamp_ms {
-            i64::MAX => log.find_max_timestamp(start, end, Box::new(done)),
-            _ => log.find_by_timestamp(timestamp_ms, start, end, Box::new(done)),
-        }
+        search_once(log, target, start..end, done);
         wal.steppers.reader.step();
         let response: Result<Vec<Entry>, ReadError> = lock(&response).take().expect("answered");
         match response {

@@ -1,27 +1,21 @@
 //! Runs the reads and timestamp searches that need the segment files.
 
 mod pool;
+mod timestamp_search;
 
 use std::{
     ops::Range,
-    sync::{Arc, Mutex, MutexGuard, atomic::Ordering::Relaxed},
+    sync::{Arc, Mutex, atomic::Ordering::Relaxed},
 };
 
-use tidelog_types::{Entry, Offset};
+use tidelog_types::Offset;
 
 use crate::{
     common::{config::WalConfig, error::ReadError, metrics::WalMetrics},
-    decisions::{
-        log_state::{LogState, clear_damage},
-        read_ahead::ReadStreams,
-        tail_cache::TailEntry,
-    },
+    decisions::{log_state::clear_damage, read_ahead::ReadStreams},
     files::{
         file_cache::FileCache,
-        segment::{
-            FileRegion, MaxTimestampCandidates, ReadRequest, SegmentRead, SegmentReader,
-            TimestampCandidates, contains_records,
-        },
+        segment::{FileRegion, ReadRequest, SegmentRead, SegmentReader, contains_records},
     },
     shared::{
         abort_reader::AbortReader,
@@ -86,19 +80,8 @@ impl ColdReader {
                 done.done(self.read(&log, &read, false).map(|found| found.chunks));
             }
             ColdJob::Send { log, read, done } => done.done(self.read_sendable(&log, &read)),
-            ColdJob::FindByTimestamp { log, timestamp_ms, from, upper, done } => {
-                let truncation_count = log.state().truncation_count;
-                let found = find_by_timestamp(&log, timestamp_ms, from, upper);
-                done.done(found.inspect_err(|error| {
-                    self.shared.damage.report_read_error(&log, truncation_count, error)
-                }));
-            }
-            ColdJob::FindMaxTimestamp { log, from, upper, done } => {
-                let truncation_count = log.state().truncation_count;
-                let found = find_max_timestamp(&log, from, upper);
-                done.done(found.inspect_err(|error| {
-                    self.shared.damage.report_read_error(&log, truncation_count, error)
-                }));
+            ColdJob::Search { searches, bytes_max, done } => {
+                done.done(Ok(self.run_searches(&searches, bytes_max)));
             }
         }
     }
@@ -264,70 +247,6 @@ fn read_past_empty(reader: &SegmentReader, request: &ReadRequest, result: &mut S
         result.chunks.extend(more.0);
         result.next = more.1;
     }
-}
-
-/// Finds the batches that may hold the first record at or after `timestamp_ms`. Matches in segments
-/// take precedence over the tail cache, because they are older.
-fn find_by_timestamp(
-    log: &LogInner,
-    timestamp_ms: i64,
-    from: Offset,
-    upper: Offset,
-) -> Result<Vec<Entry>, ReadError> {
-    // Search the tail cache and read `spilled_end` under one lock, so that a concurrent spill
-    // cannot hide a batch from both searches.
-    let (in_tail, from, spilled_end) = {
-        let state = lock_if_readable(log)?;
-        let from = from.max(state.log_start);
-        let mut found = TimestampCandidates::new(timestamp_ms);
-        for entry in in_memory(&state, from, upper) {
-            if !found.add(entry) {
-                break;
-            }
-        }
-        (found.into_entries(), from, state.spilled_end)
-    };
-    let in_segments = match log.reader() {
-        Some(reader) => reader.find_by_timestamp(timestamp_ms, from, upper.min(spilled_end))?,
-        None => Vec::new(),
-    };
-    Ok(if in_segments.is_empty() { in_tail } else { in_segments })
-}
-
-fn find_max_timestamp(
-    log: &LogInner,
-    from: Offset,
-    upper: Offset,
-) -> Result<Vec<Entry>, ReadError> {
-    let (in_tail, from, spilled_end) = {
-        let state = lock_if_readable(log)?;
-        let from = from.max(state.log_start);
-        let mut found = MaxTimestampCandidates::default();
-        in_memory(&state, from, upper).for_each(|entry| found.add(entry));
-        (found.into_entries(), from, state.spilled_end)
-    };
-    let in_segments = match log.reader() {
-        Some(reader) => reader.find_max_timestamp(from, upper.min(spilled_end))?,
-        None => Vec::new(),
-    };
-    let mut found = MaxTimestampCandidates::default();
-    in_segments.iter().chain(&in_tail).for_each(|entry| found.add(entry));
-    Ok(found.into_entries())
-}
-
-/// Returns the cached batches between `from` and `upper`. The lower bound is needed because deleted
-/// records stay in the tail cache for a while.
-fn in_memory(state: &LogState, from: Offset, upper: Offset) -> impl Iterator<Item = &Entry> {
-    let is_in_range = move |entry: &&TailEntry| from <= entry.last && entry.last < upper;
-    state.tail.iter().filter(is_in_range).map(|entry| &entry.entry)
-}
-
-fn lock_if_readable(log: &LogInner) -> Result<MutexGuard<'_, LogState>, ReadError> {
-    if log.is_removed() {
-        return Err(ReadError::Closed);
-    }
-    let state = log.state();
-    if state.is_suspect { Err(ReadError::Suspect) } else { Ok(state) }
 }
 
 fn out_of_range(log: &LogInner, offset: Offset) -> ReadError {

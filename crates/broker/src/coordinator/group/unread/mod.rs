@@ -31,7 +31,9 @@ use tokio::sync::Notify;
 
 use self::{checker::Checker, entries::elections};
 use crate::{
-    coordinator::runtime::shard_trait::Shard, node_context::NodeContext, partition::OffsetSnapshot,
+    coordinator::runtime::shard_trait::Shard,
+    node_context::NodeContext,
+    partition::{OffsetSnapshot, replica_manager::Topic},
 };
 
 /// The number of positions at which a slice ends. A group is never split.
@@ -118,8 +120,23 @@ impl UnreadCheck {
 
     /// Returns the log start offset of the last check or of this node's replica, or else 0.
     pub fn last_log_start(&self, id: TopicIdPartition) -> Offset {
-        let checked = lock(&self.log_starts).get(&id).copied();
-        checked.max(self.local_log(id).map(|it| it.log_start_offset)).unwrap_or_default()
+        self.last_log_starts([id].into_iter())[0]
+    }
+
+    fn last_log_starts(&self, ids: impl Iterator<Item = TopicIdPartition> + Clone) -> Vec<Offset> {
+        let checked = lock(&self.log_starts);
+        let mut starts =
+            Vec::from_iter(ids.clone().map(|id| checked.get(&id).copied().unwrap_or_default()));
+        drop(checked);
+        let topics = self.node.replicas.topics();
+        let mut topic: Option<&Arc<Topic>> = None;
+        for (id, start) in ids.zip(&mut starts) {
+            topic = topic.filter(|it| it.id == id.topic_id).or_else(|| topics.with_id(id.topic_id));
+            if let Some(log) = topic.and_then(|topic| local_log(topic, id.partition)) {
+                *start = log.log_start_offset.max(*start);
+            }
+        }
+        starts
     }
 
     /// Starts the check of the slice that begins at `next_group`, unless one is waiting already.
@@ -155,16 +172,27 @@ impl UnreadCheck {
 
     /// Queues the positions that a plan changes.
     pub(super) fn on_changes(&self, positions: &[GroupPosition]) {
-        for position in positions {
-            let log_start = self.last_log_start(position.id);
-            let observed = self.observe(position.clone(), Source::Plan { log_start });
-            let is_urgent = observed.is_named && self.may_be_invalid(position);
-            let key = observed.key();
-            self.insert(observed);
-            if is_urgent {
-                self.check_now(&key);
+        let log_starts = self.last_log_starts(positions.iter().map(|position| position.id));
+        let time = self.node.clock.elapsed();
+        let mut observations = Vec::with_capacity(positions.len());
+        let mut urgent = Vec::new();
+        let is_same = |a: &GroupPosition, b: &GroupPosition| {
+            a.id.topic_id == b.id.topic_id && a.group_id == b.group_id
+        };
+        for of_topic in positions.chunk_by(is_same) {
+            let GroupPosition { group_id, id, .. } = &of_topic[0];
+            let is_named = self.node.replicas.is_held_for(id.topic_id, group_id);
+            for position in of_topic {
+                let source = Source::Plan { log_start: log_starts[observations.len()] };
+                let observed = Observation { position: position.clone(), is_named, time, source };
+                if is_named && self.may_be_invalid(position) {
+                    urgent.push(observed.key());
+                }
+                observations.push(observed);
             }
         }
+        self.insert(observations);
+        urgent.iter().for_each(|key| self.check_now(key));
     }
 
     /// Returns the position of each of this node's named groups in every partition held for it.
@@ -202,7 +230,8 @@ impl UnreadCheck {
     /// restart of this node would hide that.
     fn may_be_invalid(&self, position: &GroupPosition) -> bool {
         let Activity::Commits(to) = position.activity else { return false };
-        let log = self.local_log(position.id);
+        let (topics, id) = (self.node.replicas.topics(), position.id);
+        let log = topics.with_id(id.topic_id).and_then(|topic| local_log(topic, id.partition));
         log.is_some_and(|log| to != position.offset && to > log.log_end_offset)
             || elections(&self.node.image.load(), position.id).any(|it| it.follows(position))
     }
@@ -214,11 +243,6 @@ impl UnreadCheck {
             input.observations.extend(lock(&self.changes).remove(key).unwrap_or_default());
             self.wake.notify_one();
         }
-    }
-
-    fn local_log(&self, id: TopicIdPartition) -> Option<OffsetSnapshot> {
-        let topics = self.node.replicas.topics();
-        topics.with_id(id.topic_id)?.log(id.partition)?.local_offsets(LeaderEpoch::NONE).ok()
     }
 
     fn repair_notes(&self, (subject, topic): &GroupReset) {
@@ -236,18 +260,29 @@ impl UnreadCheck {
         Observation { position, is_named, time: self.node.clock.elapsed(), source }
     }
 
-    fn insert(&self, new: Observation) {
+    fn insert(&self, observations: impl IntoIterator<Item = Observation>) {
         let mut all = lock(&self.changes);
-        let changes = all.entry(new.key()).or_default();
-        changes.retain(|it| it.position != new.position || it.time > new.time);
-        changes.reserve_exact(1);
-        changes.insert(changes.partition_point(|it| it.time <= new.time), new);
-        // The first stays, because only its commit may precede an unclean election.
-        if changes.len() > CHANGES_MAX {
-            let nearest = (1..changes.len()).min_by_key(|index| changes[*index].distance());
-            changes.remove(nearest.expect("the queue is not empty"));
+        for new in observations {
+            let changes = all.entry(new.key()).or_default();
+            // The offsets usually differ, and are the cheapest to compare.
+            changes.retain(|it| {
+                it.position.offset != new.position.offset
+                    || it.position != new.position
+                    || it.time > new.time
+            });
+            changes.reserve_exact(1);
+            changes.insert(changes.partition_point(|it| it.time <= new.time), new);
+            // The first stays, because only its commit may precede an unclean election.
+            if changes.len() > CHANGES_MAX {
+                let nearest = (1..changes.len()).min_by_key(|index| changes[*index].distance());
+                changes.remove(nearest.expect("the queue is not empty"));
+            }
         }
     }
+}
+
+fn local_log(topic: &Topic, partition: i32) -> Option<OffsetSnapshot> {
+    topic.log(partition)?.local_offsets(LeaderEpoch::NONE).ok()
 }
 
 impl Observation {

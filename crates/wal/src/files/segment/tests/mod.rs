@@ -333,7 +333,7 @@ fn timestamps_are_found_in_open_and_closed_segments() {
         assert_eq!(base(only(reader.find_by_timestamp(5, Offset(0), Offset(51)))), None);
         assert_eq!(base(only(reader.find_by_timestamp(5, Offset(0), Offset(52)))), Some(50));
         for (upper, greatest) in [(61, Some(50)), (45, Some(40)), (24, Some(20))] {
-            let found = only(reader.find_max_timestamp(Offset(0), Offset(upper)));
+            let found = only(reader.find_max_timestamp(None, Offset(0), Offset(upper)));
             let greatest = greatest.map(|offset: i64| offset.max(start));
             let expected = if greatest == Some(21) { Some(20) } else { greatest };
             assert_eq!(base(found), expected, "below {upper} from {start}");

@@ -117,7 +117,7 @@ proptest! {
             let greatest = timestamps.max();
             let is_it = |entry: &&Entry| Some(entry.batch_header().max_timestamp) == greatest;
             let first = entries.iter().filter(lies_between).find(is_it).cloned();
-            let found = only(reader.find_max_timestamp(Offset(0), Offset(upper)));
+            let found = only(reader.find_max_timestamp(None, Offset(0), Offset(upper)));
             prop_assert_eq!(found, first, "greatest below {}", upper);
         }
     }

@@ -91,7 +91,7 @@ fn a_read_in_a_hole_returns_the_next_batch() {
             assert_eq!(reader.batch_boundary(Offset(offset)).unwrap(), Offset(boundary));
         }
         let last = expected.last().unwrap();
-        let found = only(reader.find_max_timestamp(Offset(0), all_ends)).unwrap();
+        let found = only(reader.find_max_timestamp(None, Offset(0), all_ends)).unwrap();
         let same_time = expected
             .iter()
             .find(|e| e.batch_header().max_timestamp == last.batch_header().max_timestamp);

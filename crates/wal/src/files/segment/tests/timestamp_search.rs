@@ -105,7 +105,7 @@ proptest! {
             let found = search(&reader, &all, timestamp, upper).0;
             prop_assert_eq!(found, expected, "{} below {}", timestamp, upper);
 
-            let latest = reader.find_max_timestamp(Offset(0), Offset(upper)).unwrap();
+            let latest = reader.find_max_timestamp(None, Offset(0), Offset(upper)).unwrap();
             let known = |entry: &Entry| all.iter().find(|(known, _)| known == entry).unwrap().1;
             let latest = latest.iter().map(known).max();
             let expected = readable.iter().map(|(_, latest)| *latest).max();
@@ -136,7 +136,7 @@ fn a_search_inspects_only_batches_near_the_timestamp() {
         assert_eq!(found, expected, "{timestamp}");
         assert!(opened < 6 << 20, "{timestamp}: {opened} bytes opened");
     }
-    let latest = reader.find_max_timestamp(Offset(0), Offset(1536)).unwrap();
+    let latest = reader.find_max_timestamp(None, Offset(0), Offset(1536)).unwrap();
     assert!(latest.len() < 100 && latest.last() == entries.last(), "{} batches", latest.len());
 }
 
