@@ -10,6 +10,7 @@ pub fn three_nodes() -> ClusterFacts {
     ClusterFacts {
         server: "b1:9092".to_owned(),
         may_describe_cluster: true,
+        hides_topics: false,
         nodes: (1..=3).map(|id| (id, node(id))).collect(),
         quorum: QuorumFacts::Led { controller: 1, voters: vec![1, 2, 3], active: [1, 2, 3].into() },
         partitions: vec![partition("t", &[1, 2, 3], &[1, 2, 3])],

@@ -15,7 +15,10 @@ use super::{
     Status,
     admin_port::{self, AdminPages},
     blocking_transactions,
-    diagnosis::{StatusFacts, Storage, StuckGroup, diagnose, full_disks::is_almost_full, racks},
+    diagnosis::{
+        CLIENT_FINDINGS_MAX, StatusFacts, Storage, StuckGroup, diagnose,
+        full_disks::is_almost_full, racks,
+    },
     size_limits,
 };
 use crate::{
@@ -73,7 +76,6 @@ pub async fn check(
     // The later checks replace the cached metadata of all topics, which this one needs.
     let transactions = blocking_transactions::find(&mut checks.cluster, &checks.facts).await;
     checks.facts.blocking_transactions = checks.or_default("open transactions", transactions);
-    checks.stuck_groups().await;
     let groups = checks.groups().await;
     let groups = checks.or_default("groups", groups);
     // This one is last, because later requests would queue behind it if it timed out.
@@ -258,17 +260,18 @@ impl Checks {
 
     /// Finds the stalls in partitions that their group still consumes. Groups keep their offsets in
     /// topics that they have unsubscribed from.
-    async fn stuck_groups(&mut self) {
+    async fn stuck_groups(&mut self, groups: &[ListedGroupInfo]) {
         let reports = self.facts.cluster.nodes.values().filter_map(|node| node.report.as_ref());
         let stalls = reports.flat_map(|report| report.stalled_groups.iter().cloned());
         let mut stalls =
             Vec::from_iter(stalls.filter(|it| it.duration >= self.facts.stalled_after));
         stalls.sort_by_key(|stall| std::cmp::Reverse(stall.duration));
-        for stall in stalls.into_iter().take(STUCK_GROUPS_MAX) {
-            let Ok(Some(group)) = queries::describe(&mut self.cluster, &stall.group_id).await
-            else {
-                continue;
-            };
+        stalls.truncate(STUCK_GROUPS_MAX);
+        let stalled = BTreeSet::from_iter(stalls.iter().map(|stall| &stall.group_id));
+        let stalled = groups.iter().filter(|group| stalled.contains(&group.name));
+        let described = queries::describe_listed(&mut self.cluster, stalled).await;
+        for stall in stalls {
+            let Some(group) = described.get(stall.group_id.as_str()) else { continue };
             let partition = (stall.topic.clone(), stall.partition);
             let member = group.members.iter().find(|it| it.partitions.contains(&partition));
             let is_rebalancing = !["Stable", "Empty", NOT_READY].contains(&group.state.as_str());
@@ -276,7 +279,10 @@ impl Checks {
                 let member = member.map(queries::Member::show);
                 // A stable group's earlier rebalances say nothing about this stall.
                 let age_max = if is_rebalancing { Duration::MAX } else { stall.duration };
-                let rebalances = self.last_rebalances(&stall.group_id, age_max).await;
+                let rebalances = match self.facts.stuck_groups.len() < CLIENT_FINDINGS_MAX {
+                    true => self.last_rebalances(&stall.group_id, age_max).await,
+                    false => Vec::new(), // the later ones are only counted
+                };
                 self.facts.stuck_groups.push(StuckGroup { stall, member, rebalances });
             }
         }
@@ -317,6 +323,7 @@ impl Checks {
             let gaps = Failure::new(Exit::Unavailable, gaps.join("; "));
             self.or_default::<()>("groups of some nodes", Err(gaps));
         }
+        self.stuck_groups(&groups).await;
         self.unready_groups(&groups).await;
         let mut groups = list::rows(&mut self.cluster, &groups).await?;
         list::sort_by_lag(&mut groups);

@@ -37,7 +37,7 @@ use crate::{
 /// for one poll: it is the default of `max.poll.interval.ms`.
 const GROUP_STALL_MAX: Duration = Duration::from_mins(5);
 /// The maximum number of stalled groups, and of blocking transactions, that get a finding each.
-const CLIENT_FINDINGS_MAX: usize = 5;
+pub(super) const CLIENT_FINDINGS_MAX: usize = 5;
 /// The maximum number of topics in one suggested command.
 const COMMAND_TOPICS_MAX: usize = 20;
 
