@@ -127,6 +127,14 @@ pub fn group_coordinated_by(wire: &mut Wire, node: usize) -> String {
 /// # Panics
 /// If the coordinator rejects the member.
 pub fn join_alone(member: &mut Wire, group: &str, topic: &str) -> StrBytes {
+    join_alone_with(member, group, topic, &[0])
+}
+
+/// As [`join_alone`], with these partitions.
+///
+/// # Panics
+/// If the coordinator rejects the member.
+pub fn join_alone_with(member: &mut Wire, group: &str, topic: &str, indexes: &[i32]) -> StrBytes {
     let protocol = JoinGroupRequestProtocol::default().with_name("range".into());
     let join = JoinGroupRequest::default()
         .with_group_id(group_id(group))
@@ -137,7 +145,7 @@ pub fn join_alone(member: &mut Wire, group: &str, topic: &str) -> StrBytes {
     let joined = member.call(&join, 3).expect("a response");
     assert_eq!(joined.error_code, 0);
     let partitions =
-        TopicPartition::default().with_topic(topic_name(topic)).with_partitions(vec![0]);
+        TopicPartition::default().with_topic(topic_name(topic)).with_partitions(indexes.to_vec());
     let partitions =
         ConsumerProtocolAssignment::default().with_assigned_partitions(vec![partitions]);
     let mut assignment = BytesMut::from(&[0, 0][..]); // the version

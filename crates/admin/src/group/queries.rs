@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Buf as _;
+use futures_util::future::join_all;
 use kafka_protocol::messages::{
     BrokerId, ListGroupsRequest, OffsetFetchResponse, consumer_group_describe_response,
     describe_groups_response::{DescribedGroup, DescribedGroupMember},
@@ -173,6 +174,17 @@ pub async fn describe(cluster: &mut Cluster, name: &str) -> Result<Option<Group>
     let batch = batch_of(cluster, name).await?;
     let mut groups = batch.describe(cluster, cluster.retry.start()).await;
     groups.remove(name).expect("each name has a result")
+}
+
+/// Describes listed groups concurrently, and omits those that it can't describe.
+pub(crate) async fn describe_listed<'a>(
+    cluster: &mut Cluster,
+    groups: impl IntoIterator<Item = &'a ListedGroupInfo>,
+) -> BTreeMap<&'a str, Group> {
+    let batches = GroupBatch::of_listed(cluster, groups).await;
+    let (cluster, retries) = (&*cluster, cluster.retry.start());
+    let described = join_all(batches.iter().map(|batch| batch.describe(cluster, retries))).await;
+    described.into_iter().flatten().filter_map(|(name, group)| Some((name, group.ok()??))).collect()
 }
 
 /// As [`describe`], but fails if the group doesn't exist.

@@ -24,6 +24,7 @@ use crate::{
     visit::{Fields, Visit},
 };
 
+const RUNNING_LABEL: &str = "While it runs: the members rejoin at the new offsets";
 const CHANGES: &[Column<OffsetChange>] = &[
     ("topic", "Topic", |it| Cell::Name(&it.topic)),
     ("partition", "Partition", |it| Cell::id(it.partition)),
@@ -154,7 +155,7 @@ impl Form for ResetGroup {
             }
             (input(fields, "partition", "Partition", "all"))
             @if !self.is_share_group {
-                (checkbox(fields, "running", "While it runs: the members rejoin at the new offsets"))
+                (checkbox(fields, "running", RUNNING_LABEL))
             }
         }
     }
@@ -168,7 +169,7 @@ impl Form for ResetGroup {
             @for warning in &plan.warnings { p.box.warning { (literal_sentence(warning)) } }
             (table::plain(CHANGES, &plan.partitions))
             @if !preview.requires_unchanged {
-                p.soft { "The members keep committing until you confirm, so the effect may differ." }
+                p.soft { "The members commit until you confirm, so the effect may differ." }
             }
             (hidden([("from", &*preview.from), ("offsets", &*preview.offsets)].into_iter()))
         }

@@ -228,7 +228,8 @@ fn a_lag_is_unknown_before_the_first_commit_and_leaves_deleted_records_out() {
     await_coordinator(&mut wire, "t");
     join_alone(&mut wire, "silent", "t");
     let described = succeeds(&node, &["group", "describe", "silent"], "");
-    let expected = "silent: lag unknown, 1 member, stable\nnothing committed yet in 1 partition\n";
+    let expected =
+        "silent: lag unknown, 1 member, stable\nnothing committed yet in 1 partition: t-0\n";
     assert!(described.starts_with(expected), "{described}");
 
     succeeds(&node, &["consume", "t", "--group", "reader", "-n", "10"], "");

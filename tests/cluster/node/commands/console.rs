@@ -136,7 +136,7 @@ fn invalid_input_is_named_and_changes_nothing() {
         ("topics/t/alter", "partitions=5&confirm=no", "nothing has changed yet"),
         ("groups/g/delete", "confirm=no", "send confirm=1 to delete this group"),
         ("groups/t/delete", "confirm=1", "no group t"),
-        ("groups/g/reset", "topic=t&offsets=0.9&confirm=1", "partitions don't exist"),
+        ("groups/g/reset", "topic=t&offsets=0.9&confirm=1", "t-0 ends at offset 0"),
         ("groups/g/reset", "topic=t&to=-18446744073709551615s+1000ms", "expected start, end"),
     ] {
         let (_, body) = console.post(page, form);
@@ -249,7 +249,7 @@ fn the_lag_in_some_partitions_is_not_shown_as_the_total() {
         column(&groups, "/lag")
     });
     assert_eq!(json!([measured(), printed]), json!([[null, 7], [[null, 7], [null, 7]]]));
-    assert!(console.get("groups/partial").1.contains("lag is at least 3."));
+    assert!(console.get("groups/partial").1.contains("≥\u{a0}3<"));
 }
 
 #[test]
@@ -261,4 +261,18 @@ fn the_overview_shows_the_age_of_the_last_restore_point_while_backups_are_on() {
     wait_until("the page has the age", NODE_TIMEOUT, || {
         console.get("").1.contains("last complete restore point")
     });
+}
+
+#[test]
+fn a_read_only_console_offers_no_change() {
+    let node = Node::start(Options::default());
+    run(&node, "echo 1 | tidelog produce t --create; tidelog consume t --group g");
+    let console = Console::of(&node, &[]);
+    for page in ["", "topics", "topics/t", "topics/t/settings", "topics/t/records", "groups/g"] {
+        let (status, body) = console.get(page);
+        assert!(status == 200 && body.contains(">read-only<"), "{page}: {body}");
+        for form in ["new-topic", "alter", "delete", "produce", "reset"] {
+            assert!(!body.contains(&format!("/{form}\"")), "{page} links to {form}");
+        }
+    }
 }

@@ -12,7 +12,7 @@ use tidelog_tests::{
     batch::Batch,
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::{files_below, wait_until},
-    groups::{await_coordinator, commit},
+    groups::{await_coordinator, commit, join_alone_with},
     hanging_disks::hanging_disks,
     node::{Node, Options},
     slow_reads::slow_reads,
@@ -96,6 +96,28 @@ fn a_group_that_stops_reading_and_a_producer_that_is_refused() {
             assert_eq!(commit(&mut wire, "nobody", TOPIC, offset).unwrap(), 0);
         });
     }
+}
+
+#[test]
+#[ignore = "waits for long alert windows"]
+fn a_group_that_falls_behind_where_it_has_no_commit_but_not_one_that_never_commits() {
+    let options = Options::default().set("group.initial.rebalance.delay.ms", "0");
+    let node = Node::start(options.set("offsets.topic.num.partitions", "1"));
+    let (prometheus, mut wire) = (Prometheus::start([&node]), node.wire());
+    NewTopic::new(TOPIC, 2, 1).create(&node);
+    await_coordinator(&mut wire, TOPIC); // commits offset 0 in partition 0 for the group `nobody`
+    for group in ["nobody", "silent"] {
+        join_alone_with(&mut wire, group, TOPIC, &[0, 1]);
+    }
+    prometheus.wait_until_firing("ConsumerLagGrowing", "group='nobody',topic='orders'", || {
+        let mut old = Batch::new(vec![vec![7]]);
+        old.timestamp_ms -= 600_000;
+        let mut request = produce_request(TOPIC, old.encode().freeze(), -1);
+        request.topic_data[0].partition_data[0].index = 1;
+        let response = wire.call(&request, 9).unwrap();
+        assert_eq!(response.responses[0].partition_responses[0].error_code, 0);
+    });
+    assert!(prometheus.query("tidelog_group_lag_records{group='silent'}").is_empty());
 }
 
 #[test]
