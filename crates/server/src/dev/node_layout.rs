@@ -15,7 +15,7 @@ use std::{
 };
 
 use anyhow::anyhow;
-use serde_json::{Value, json};
+use serde::Serialize;
 use tidelog_console::HOME;
 use tidelog_types::{Secret, secret::redact};
 
@@ -24,7 +24,7 @@ use crate::{
     remote_store::{DEFAULT_FOLDER, location::URL},
     runtime::{
         banner::secure_examples,
-        ready_json::{absolute, command_config},
+        ready_json::{absolute, command_config, one_line},
     },
     settings::{key_prefix, may_be_secret},
 };
@@ -298,27 +298,44 @@ pub fn ready_banner(
     )
 }
 
+#[derive(Serialize)]
+struct ClusterAddresses {
+    bootstrap_servers: String,
+    command_config: Option<String>,
+    console_url: String,
+    schema_registry_url: Option<String>,
+    data_dir: String,
+    nodes: Vec<NodeAddresses>,
+}
+
+#[derive(Serialize)]
+struct NodeAddresses {
+    node_id: usize,
+    pid: Option<u32>,
+    address: String,
+    admin_url: String,
+    schema_registry_url: Option<String>,
+    log: String,
+}
+
 /// Returns the line that `-o json` prints in place of the banner.
 pub fn ready_json(dir: &Path, ports: &[Ports], pid: impl Fn(usize) -> Option<u32>) -> String {
-    let nodes = ports.iter().enumerate().map(|(node, ports)| {
-        json!({
-            "node_id": node + 1,
-            "pid": pid(node),
-            "address": ports.client_address(),
-            "admin_url": format!("http://127.0.0.1:{}", ports.admin),
-            "schema_registry_url": ports.registry_url(dir),
-            "log": absolute(&log_file(dir, node)),
-        })
+    let nodes = ports.iter().enumerate().map(|(node, ports)| NodeAddresses {
+        node_id: node + 1,
+        pid: pid(node),
+        address: ports.client_address(),
+        admin_url: format!("http://127.0.0.1:{}", ports.admin),
+        schema_registry_url: ports.registry_url(dir),
+        log: absolute(&log_file(dir, node)),
     });
-    let report = json!({
-        "bootstrap_servers": list(ports, |ports| ports.clients),
-        "command_config": command_config(&security_files(dir, 0)),
-        "console_url": format!("http://127.0.0.1:{}{HOME}", ports[0].admin),
-        "schema_registry_url": ports[0].registry_url(dir),
-        "data_dir": absolute(dir),
-        "nodes": Value::from_iter(nodes),
-    });
-    format!("{report}\n")
+    one_line(&ClusterAddresses {
+        bootstrap_servers: list(ports, |ports| ports.clients),
+        command_config: command_config(&security_files(dir, 0)),
+        console_url: format!("http://127.0.0.1:{}{HOME}", ports[0].admin),
+        schema_registry_url: ports[0].registry_url(dir),
+        data_dir: absolute(dir),
+        nodes: nodes.collect(),
+    })
 }
 
 fn list(ports: &[Ports], port: impl Fn(&Ports) -> u16) -> String {

@@ -21,7 +21,6 @@ use std::{
 };
 
 use serde::Serialize;
-use serde_json::json;
 use tidelog_admin::{
     command_error::{Exit, Failure},
     text::format_json,
@@ -71,7 +70,7 @@ async fn check(args: &MirrorCheckArgs, config: ClientConfig) -> Result<(), Failu
     };
     let output = match args.output {
         Output::Table => text::format(&report),
-        Output::Json => format_json(&json!(report)),
+        Output::Json => format_json(&report),
     };
     let written = io::stdout().write_all(output.as_bytes());
     // The verdict also counts for a reader that has closed the pipe.

@@ -1,6 +1,9 @@
 //! Formats the report for people.
 
-use tidelog_admin::text::{bytes, count, printable};
+use tidelog_admin::{
+    advice::suggest,
+    text::{bytes, count, printable},
+};
 
 use super::{CheckReport, findings::FindingKind, load::Load, machines::Machines};
 
@@ -91,9 +94,10 @@ fn verdict(report: &CheckReport) -> String {
         (0, _) => "Nothing is refused, but the check is incomplete.",
         (_, _) => "Tidelog refuses what is marked above.",
     };
+    let check = suggest("config check FILE").without_flags();
     format!(
         "\n{verdict} Kafka shows neither its secrets nor separate controllers, so also run \
-         `tidelog config check FILE` on the files that you carry over.\n"
+         `{check}` on the files that you carry over.\n"
     )
 }
 

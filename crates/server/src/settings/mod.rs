@@ -114,9 +114,10 @@ impl fmt::Debug for RawSetting {
 }
 
 /// An error or warning about a setting.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 pub struct Diagnostic {
     /// The source of the setting.
+    #[serde(flatten)]
     pub origin: Origin,
     /// The message for the operator.
     pub text: String,
@@ -129,11 +130,12 @@ impl fmt::Display for Diagnostic {
 }
 
 /// A Kafka setting that is accepted but has no effect in Tidelog.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 pub struct NoEffectKey {
     /// The key as the user wrote it.
     pub key: String,
     /// The source of the setting.
+    #[serde(flatten)]
     pub origin: Origin,
     /// The reason why the setting has no effect.
     pub reason: &'static str,

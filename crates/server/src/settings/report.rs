@@ -4,7 +4,7 @@
 use std::io::{self, Write};
 
 use comfy_table::{ContentArrangement, Table, presets::NOTHING};
-use serde_json::{Value, json};
+use serde::{Serialize, Serializer};
 use tidelog_admin::text::printable;
 use tidelog_broker::{
     NodeSettings,
@@ -21,6 +21,24 @@ use crate::tools::inspect::{Output, print_json};
 
 /// The most keys without effect that one log line lists. A Kafka configuration may have hundreds.
 const NAMED_MAX: usize = 20;
+
+/// The result of `tidelog config check`.
+#[derive(Serialize)]
+struct CheckResult<'a> {
+    problems: &'a [Diagnostic],
+    warnings: &'a [Diagnostic],
+    without_effect: &'a [NoEffectKey],
+}
+
+/// A row of `tidelog settings --effective`.
+#[derive(Serialize)]
+struct EffectiveSetting<'a> {
+    key: &'a str,
+    value: String,
+    overruled_by: Option<&'static str>,
+    #[serde(flatten)]
+    origin: &'a Origin,
+}
 
 /// Formats all errors as one message. Returns `None` if the node can start.
 pub fn error_message(loaded: &LoadedSettings) -> Option<String> {
@@ -88,32 +106,25 @@ impl NoEffectKey {
 /// # Errors
 /// If writing to `out` fails.
 pub fn check(out: &mut impl Write, loaded: &LoadedSettings, output: Output) -> io::Result<()> {
+    let found = CheckResult {
+        problems: &loaded.problems,
+        warnings: &loaded.warnings,
+        without_effect: &loaded.no_effect,
+    };
     if output == Output::Json {
-        let remarks = |remarks: &[Diagnostic]| -> Vec<Value> {
-            let one = |r: &Diagnostic| with_origin(&r.origin, json!({ "text": r.text }));
-            remarks.iter().map(one).collect()
-        };
-        let idle =
-            |i: &NoEffectKey| with_origin(&i.origin, json!({ "key": i.key, "reason": i.reason }));
-        let idle: Vec<Value> = loaded.no_effect.iter().map(idle).collect();
-        let found = json!({
-            "problems": remarks(&loaded.problems),
-            "warnings": remarks(&loaded.warnings),
-            "without_effect": idle,
-        });
         return print_json(out, &found);
     }
-    for problem in &loaded.problems {
+    for problem in found.problems {
         writeln!(out, "error: {}", printable(&problem.to_string()))?;
     }
-    for warning in &loaded.warnings {
+    for warning in found.warnings {
         writeln!(out, "warning: {}", printable(&warning.to_string()))?;
     }
-    for NoEffectKey { key, origin, reason } in &loaded.no_effect {
+    for NoEffectKey { key, origin, reason } in found.without_effect {
         writeln!(out, "warning: {origin}: {} has no effect: {reason}", printable(key))?;
     }
-    let (problems, warnings) =
-        (loaded.problems.len(), loaded.warnings.len() + loaded.no_effect.len());
+    let problems = found.problems.len();
+    let warnings = found.warnings.len() + found.without_effect.len();
     let verdict = if problems == 0 { "a node can start" } else { "a node cannot start" };
     writeln!(out, "{verdict} with these settings (errors: {problems}, warnings: {warnings})")
 }
@@ -126,20 +137,17 @@ pub fn effective(out: &mut impl Write, loaded: &LoadedSettings, output: Output) 
     let of_node = NodeSettings::properties().map(|property| -> &str { property.key });
     let settings = of_node.chain(loaded.settings.listener_keys()).map(|key| {
         let value = loaded.settings.get(key).expect("every setting must have a value");
-        (key, value, loaded.origin(key))
+        let overruled_by = overruled_by(&loaded.settings, key);
+        EffectiveSetting { key, value, overruled_by, origin: loaded.origin(key) }
     });
     if output == Output::Json {
-        let one = |(key, value, origin): (&str, String, &Origin)| {
-            let counts = overruled_by(&loaded.settings, key);
-            with_origin(origin, json!({ "key": key, "value": value, "overruled_by": counts }))
-        };
-        return print_json(out, &settings.map(one).collect());
+        return print_json(out, &Vec::from_iter(settings));
     }
     let mut table = Table::new();
     table.load_preset(NOTHING).set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(["setting", "set in", "value"]);
-    for (key, value, origin) in settings {
-        let value = match overruled_by(&loaded.settings, key) {
+    for EffectiveSetting { key, value, overruled_by, origin } in settings {
+        let value = match overruled_by {
             Some(other) => format!("(overridden by {other})"),
             None if value.is_empty() => "(empty)".to_owned(),
             None => printable(&value),
@@ -161,24 +169,35 @@ fn overruled_by(settings: &NodeSettings, key: &str) -> Option<&'static str> {
     Some(effective.key).filter(|effective| *effective != key)
 }
 
-fn with_origin(origin: &Origin, mut object: Value) -> Value {
-    let fields = match origin {
-        Origin::Default => json!({ "source": "default" }),
-        Origin::File { path, line } => {
-            json!({ "source": "file", "file": path.display().to_string(), "line": line })
+/// Writes `source`, and the keys that locate a setting in that source.
+impl Serialize for Origin {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        #[derive(Serialize)]
+        #[serde(tag = "source", rename_all = "lowercase")]
+        enum Source<'a> {
+            Default,
+            File { file: String, line: usize },
+            Environment { variable: &'a str },
+            Flag { flag: &'a str },
+            Volume { volume: String },
         }
-        Origin::Variable(name) => json!({ "source": "environment", "variable": name }),
-        Origin::Flag(flag) => json!({ "source": "flag", "flag": flag }),
-        Origin::Volume(path) => json!({ "source": "volume", "volume": path.display().to_string() }),
-    };
-    if let (Value::Object(object), Value::Object(fields)) = (&mut object, fields) {
-        object.extend(fields);
+        let source = match self {
+            Origin::Default => Source::Default,
+            Origin::File { path, line } => {
+                Source::File { file: path.display().to_string(), line: *line }
+            }
+            Origin::Variable(variable) => Source::Environment { variable },
+            Origin::Flag(flag) => Source::Flag { flag },
+            Origin::Volume(path) => Source::Volume { volume: path.display().to_string() },
+        };
+        source.serialize(serializer)
     }
-    object
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
     use crate::cli::ServeArgs;
 

@@ -14,7 +14,7 @@ use std::{
 use anyhow::{Context as _, bail};
 use clap::Args;
 use rustix::process::geteuid;
-use serde_json::{Value, json};
+use serde::Serialize;
 use tidelog_admin::text::abbreviated_list;
 use tidelog_journal::env::{FileSystem, os_file_system::StdFileSystem};
 use tidelog_metadata::{DecodeError, MetadataImage, decode_records, snapshot};
@@ -61,6 +61,17 @@ struct FoundLosses {
     to_accept: Vec<Loss>,
     /// The names of the replicated partitions that the command leaves unchanged.
     left_to_replicas: Vec<String>,
+}
+
+/// A partition's loss in the JSON.
+#[derive(Serialize)]
+struct LossRow<'a> {
+    topic: Option<&'a String>,
+    topic_id: String,
+    partition: i32,
+    /// The first offset of each lost range, and the offset behind it.
+    lost: Vec<[i64; 2]>,
+    goes_on_at: Option<i64>,
 }
 
 /// Runs the command.
@@ -178,7 +189,7 @@ fn print_losses(
     }
     let mut out = io::stdout().lock();
     match args.place.output {
-        Output::Json => print_json(&mut out, &to_json(to_accept, names)),
+        Output::Json => print_json(&mut out, &to_rows(to_accept, names)),
         Output::Table if !to_accept.is_empty() => print_table(&mut out, to_accept, names),
         Output::Table if left_to_replicas.is_empty() => {
             writeln!(out, "{}", nothing_lost(&args.partitions))
@@ -285,18 +296,15 @@ fn print_table(
     }
 }
 
-fn to_json(losses: &[Loss], names: &BTreeMap<TopicId, String>) -> Value {
-    let loss = |loss: &Loss| {
-        let ranges = loss.offsets.iter().map(|lost| json!([lost.start.0, lost.end.0]));
-        json!({
-            "topic": names.get(&loss.id.topic_id),
-            "topic_id": loss.id.topic_id.to_string(),
-            "partition": loss.id.partition,
-            "lost": ranges.collect::<Vec<_>>(),
-            "goes_on_at": loss.resume_offset.map(|at| at.0),
-        })
+fn to_rows<'a>(losses: &[Loss], names: &'a BTreeMap<TopicId, String>) -> Vec<LossRow<'a>> {
+    let row = |loss: &Loss| LossRow {
+        topic: names.get(&loss.id.topic_id),
+        topic_id: loss.id.topic_id.to_string(),
+        partition: loss.id.partition,
+        lost: loss.offsets.iter().map(|lost| [lost.start.0, lost.end.0]).collect(),
+        goes_on_at: loss.resume_offset.map(|offset| offset.0),
     };
-    Value::Array(losses.iter().map(loss).collect())
+    losses.iter().map(row).collect()
 }
 
 /// Returns the losses that the next start records: those of existing topics that lose records.

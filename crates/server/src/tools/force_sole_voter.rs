@@ -16,7 +16,7 @@ use std::{
 use anyhow::{Context as _, bail};
 use clap::Args;
 use rustix::process::geteuid;
-use serde_json::{Value, json};
+use serde::Serialize;
 use tidelog_broker::random_uuid;
 use tidelog_journal::{
     env::{FileSystem, os_file_system::StdFileSystem},
@@ -46,10 +46,18 @@ pub struct LeadAlone {
     yes: bool,
 }
 
+/// What the command would do.
+#[derive(Serialize)]
+struct Preview {
+    node_id: i32,
+    metadata_index: u64,
+    left_out: Vec<ExcludedNode>,
+}
+
 /// A node that the command excludes from the cluster.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Serialize)]
 struct ExcludedNode {
-    node_id: BrokerId,
+    node_id: i32,
     /// The node's first registered endpoint.
     address: String,
     /// The number of partitions that are complete on the excluded node but not on this one.
@@ -85,10 +93,11 @@ pub fn run(args: &LeadAlone) -> anyhow::Result<ExitCode> {
     if left_out.is_empty() {
         bail!("{}: this node is alone in its cluster: start it normally", dir.display());
     }
+    let preview = Preview { node_id: own.node_id.0, metadata_index: image.index(), left_out };
     let mut out = io::stdout().lock();
     ignore_broken_pipe(match args.place.output {
-        Output::Table => print_table(&mut out, own.node_id, image.index(), &left_out),
-        Output::Json => print_json(&mut out, &to_json(own.node_id, image.index(), &left_out)),
+        Output::Table => print_table(&mut out, &preview),
+        Output::Json => print_json(&mut out, &preview),
     })?;
     if !args.yes
         && let Err(code) =
@@ -155,7 +164,7 @@ fn excluded_nodes(image: &MetadataImage, me: BrokerId) -> Vec<ExcludedNode> {
         let only_there =
             partitions.filter(|it| is_complete_on(it, node_id) && !is_complete_on(it, me));
         ExcludedNode {
-            node_id,
+            node_id: node_id.0,
             address: endpoint.map(|at| format!("{}:{}", at.host, at.port)).unwrap_or_default(),
             partitions: only_there.count(),
         }
@@ -168,12 +177,8 @@ fn is_complete_on(partition: &PartitionRegistration, broker: BrokerId) -> bool {
     partition.isr.contains(&broker) || partition.elr.contains(&broker)
 }
 
-fn print_table(
-    out: &mut impl Write,
-    me: BrokerId,
-    index: u64,
-    left_out: &[ExcludedNode],
-) -> io::Result<()> {
+fn print_table(out: &mut impl Write, preview: &Preview) -> io::Result<()> {
+    let Preview { node_id: me, metadata_index: index, left_out } = preview;
     let missing = format!("partitions that node {me} may lose records of");
     let mut rows = table(&["node.id", "address", &missing]);
     for node in left_out {
@@ -188,19 +193,4 @@ fn print_table(
          If a removed node still runs,\nit stops serving as soon as it has contact with node \
          {me}."
     )
-}
-
-fn to_json(me: BrokerId, index: u64, left_out: &[ExcludedNode]) -> Value {
-    let node = |node: &ExcludedNode| {
-        json!({
-            "node_id": node.node_id.0,
-            "address": node.address,
-            "partitions": node.partitions,
-        })
-    };
-    json!({
-        "node_id": me.0,
-        "metadata_index": index,
-        "left_out": left_out.iter().map(node).collect::<Vec<_>>(),
-    })
 }

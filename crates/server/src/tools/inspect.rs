@@ -15,7 +15,7 @@ use std::{
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand, ValueEnum};
 use comfy_table::{ContentArrangement, Table, presets::ASCII_MARKDOWN};
-use serde_json::{Value, json};
+use serde::Serialize;
 use tidelog_admin::text::format_json;
 use tidelog_base::parse_timeout;
 use tidelog_cli::BrokerArgs;
@@ -31,10 +31,13 @@ use tidelog_wal::{
     segment::DamageLocation,
 };
 
-use crate::data_dir::{identity::Identity, topic_names};
+use crate::{
+    data_dir::{identity::Identity, topic_names},
+    tools::inspect_json::{RaftState, WalContents, WalVerdict},
+};
 
 /// The id of the only Raft group, which holds the metadata.
-const GROUP: u32 = 0;
+pub(super) const GROUP: u32 = 0;
 pub(super) const DEFAULT_DATA_DIR: &str = "./tidelog-data";
 /// The width, in characters, of a table whose cells wrap.
 const COLUMNS: u16 = 100;
@@ -132,7 +135,7 @@ pub fn wal(command: &WalCommand) -> anyhow::Result<bool> {
             let names = topic_names::read(dir);
             ignore_broken_pipe(match target.output {
                 Output::Table => inspection_table(&mut out, &found, &names),
-                Output::Json => print_json(&mut out, &inspection_json(&found, &names)),
+                Output::Json => print_json(&mut out, &WalContents::new(&found, &names)),
             })?;
             Ok(true)
         }
@@ -142,7 +145,7 @@ pub fn wal(command: &WalCommand) -> anyhow::Result<bool> {
             let names = topic_names::read(dir);
             ignore_broken_pipe(match target.output {
                 Output::Table => verified_text(&mut out, &found, &names),
-                Output::Json => print_json(&mut out, &verified_json(&found, &names)),
+                Output::Json => print_json(&mut out, &WalVerdict::new(&found, &names)),
             })?;
             Ok(found.damage.is_empty())
         }
@@ -182,14 +185,14 @@ pub fn raft(command: &RaftCommand) -> anyhow::Result<()> {
             let own = Identity::read(&StdFileSystem, &target.data_dir).ok();
             match target.output {
                 Output::Table => status_table(&mut out, &found, own.as_ref()),
-                Output::Json => print_json(&mut out, &status_json(&found, own.as_ref())),
+                Output::Json => print_json(&mut out, &RaftState::new(&found, own.as_ref())),
             }
         }
         RaftCommand::Log { place: target, from, count } => {
             let entries = entries(&read(&target.data_dir)?, *from, *count);
             match target.output {
                 Output::Table => entries_table(&mut out, &entries),
-                Output::Json => print_json(&mut out, &entries_json(&entries)),
+                Output::Json => print_json(&mut out, &entries),
             }
         }
     })
@@ -218,36 +221,6 @@ pub fn read(data_dir: &Path) -> anyhow::Result<Inspection> {
     }
     let read = Inspection::read(&StdFileSystem, &dir, GROUP);
     read.with_context(|| format!("cannot read the metadata log of {}", data_dir.display()))
-}
-
-fn status_json(found: &Inspection, own: Option<&Identity>) -> Value {
-    let files: Vec<Value> = found
-        .files
-        .iter()
-        .map(|file| {
-            json!({
-                "name": file.name,
-                "number": file.number,
-                "first_sequence": file.first_sequence,
-                "bytes": file.bytes,
-            })
-        })
-        .collect();
-    json!({
-        "group": GROUP,
-        "raft_id": own.map(|own| own.raft_id),
-        "node_id": own.map(|own| own.node_id.0),
-        "term": found.term,
-        "vote": found.vote,
-        "commit_index": found.commit,
-        "snapshot_index": found.snapshot.map(|(index, _)| index),
-        "snapshot_term": found.snapshot.map(|(_, term)| term),
-        "voters": found.voters,
-        "first_index": found.first_index,
-        "last_index": found.last_index,
-        "last_term": found.last_term,
-        "files": files,
-    })
 }
 
 fn status_table(
@@ -299,6 +272,7 @@ fn voter(raft_id: u64, own: Option<&Identity>) -> String {
 }
 
 /// A Raft entry, decoded for printing.
+#[derive(Serialize)]
 struct DecodedEntry {
     index: u64,
     term: u64,
@@ -329,18 +303,6 @@ fn entries_table(out: &mut impl Write, entries: &[DecodedEntry]) -> io::Result<(
         table.add_row([numbers.to_vec(), vec![entry.records.join("\n")]].concat());
     }
     writeln!(out, "{table}")
-}
-
-fn entries_json(entries: &[DecodedEntry]) -> Value {
-    let shown = entries.iter().map(|entry| {
-        json!({
-            "index": entry.index,
-            "term": entry.term,
-            "bytes": entry.bytes,
-            "records": entry.records,
-        })
-    });
-    Value::Array(shown.collect())
 }
 
 fn inspection_table(
@@ -435,7 +397,7 @@ fn damage_lines(
 }
 
 /// Formats a partition as `topic-N`, or with the topic id if the metadata log lacks the name.
-fn partition_name(id: TopicIdPartition, names: &BTreeMap<TopicId, String>) -> String {
+pub(super) fn partition_name(id: TopicIdPartition, names: &BTreeMap<TopicId, String>) -> String {
     match names.get(&id.topic_id) {
         Some(name) => format!("{name}-{}", id.partition),
         None => id.to_string(),
@@ -448,48 +410,6 @@ fn is_empty(partition: &wal::PartitionView) -> bool {
         && partition.bytes == 0
         && partition.damaged.is_empty()
         && !partition.is_suspect
-}
-
-fn inspection_json(found: &wal::Inspection, names: &BTreeMap<TopicId, String>) -> Value {
-    let ranges = |damaged: &[DamagedRange]| -> Vec<Value> {
-        let offsets = damaged.iter().map(|range| &range.offsets);
-        offsets.map(|range| json!([range.start.0, range.end.0])).collect()
-    };
-    let files = |damaged: &[DamagedRange]| -> Vec<Value> {
-        damaged.iter().map(|range| json!(range.location.file().display().to_string())).collect()
-    };
-    let partition = |partition: &wal::PartitionView| {
-        json!({
-            "topic": names.get(&partition.id.topic_id),
-            "topic_id": partition.id.topic_id.to_string(),
-            "partition": partition.id.partition,
-            "log_start_offset": partition.log_start.0,
-            "checkpoint_high_watermark": partition.high_watermark.0,
-            "recovery_point": partition.recovery_point.0,
-            "segments": partition.segments,
-            "bytes": partition.bytes,
-            "damaged": ranges(&partition.damaged),
-            "damaged_files": files(&partition.damaged),
-            "suspect": partition.is_suspect,
-        })
-    };
-    let file = |file: &wal::FileView| {
-        json!({
-            "name": file.name,
-            "bytes": file.bytes,
-            "missing": file.is_missing,
-            "number": file.header.map(|header| header.number),
-            "first_sequence": file.header.map(|header| header.first_sequence),
-        })
-    };
-    json!({
-        "durable_sequence": found.durable_sequence,
-        "oldest_needed": found.oldest_needed,
-        "early_bytes": found.early_bytes,
-        "unneeded_bytes": found.unneeded_bytes,
-        "partitions": found.partitions.iter().map(partition).collect::<Vec<_>>(),
-        "files": found.files.iter().map(file).collect::<Vec<_>>(),
-    })
 }
 
 fn verified_text(
@@ -521,31 +441,12 @@ fn verified_text(
     writeln!(out, "{verdict}")
 }
 
-fn verified_json(found: &wal::VerifyReport, names: &BTreeMap<TopicId, String>) -> Value {
-    let damage = |damage: &Damage| {
-        json!({
-            "partition": damage.partition.map(|id| partition_name(id, names)),
-            "path": damage.path.display().to_string(),
-            "position": damage.position,
-            "what": damage.description,
-        })
-    };
-    json!({
-        "frames": found.frames,
-        "batches": found.batches,
-        "segments": found.segments,
-        "bytes": found.bytes,
-        "torn_frames": found.torn_frames,
-        "damage": found.damage.iter().map(damage).collect::<Vec<_>>(),
-    })
-}
-
 pub fn table(columns: &[&str]) -> Table {
     let mut table = Table::new();
     table.load_preset(ASCII_MARKDOWN).set_header(columns.to_vec());
     table
 }
 
-pub fn print_json(out: &mut impl Write, value: &Value) -> io::Result<()> {
-    out.write_all(format_json(value).as_bytes())
+pub fn print_json(out: &mut impl Write, result: &impl Serialize) -> io::Result<()> {
+    out.write_all(format_json(result).as_bytes())
 }

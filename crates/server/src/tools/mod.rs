@@ -7,5 +7,6 @@ pub mod export;
 pub mod force_sole_voter;
 pub mod generate;
 pub mod inspect;
+mod inspect_json;
 pub mod segment_dump;
 pub mod truncated_records;

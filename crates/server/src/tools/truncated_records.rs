@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context as _, bail};
 use clap::Args;
-use serde_json::{Value, json};
+use serde::Serialize;
 use tidelog_journal::env::os_file_system::StdFileSystem;
 use tidelog_types::{
     BATCH_HEADER_LEN, Offset, ProducerId,
@@ -58,6 +58,18 @@ struct KeptFile {
     path: PathBuf,
 }
 
+/// A file in the command's list.
+#[derive(Serialize)]
+struct FileRow<'a> {
+    topic: &'a str,
+    partition: i32,
+    first_offset: i64,
+    last_offset: i64,
+    truncated_ms: i64,
+    is_known_loss: bool,
+    file: String,
+}
+
 /// The numbers of a copy's records that are in transactions without a commit marker.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct TransactionalRecords {
@@ -85,9 +97,10 @@ pub fn run(args: &Truncated) -> anyhow::Result<ExitCode> {
         }
         return Ok(ExitCode::SUCCESS);
     }
+    let rows = Vec::from_iter(files.iter().map(to_row));
     let listed = match args.place.output {
-        Output::Table => print_table(&mut out, &files),
-        Output::Json => print_json(&mut out, &files.iter().map(to_json).collect()),
+        Output::Table => print_table(&mut out, &rows),
+        Output::Json => print_json(&mut out, &rows),
     };
     ignore_broken_pipe(listed.and_then(|()| out.flush()))?;
     if !args.delete || files.is_empty() {
@@ -186,7 +199,7 @@ fn note_transactions(file: &KeptFile, counts: &TransactionalRecords) {
     }
 }
 
-fn print_table(out: &mut impl Write, files: &[KeptFile]) -> io::Result<()> {
+fn print_table(out: &mut impl Write, files: &[FileRow<'_>]) -> io::Result<()> {
     if files.is_empty() {
         return writeln!(
             out,
@@ -196,33 +209,34 @@ fn print_table(out: &mut impl Write, files: &[KeptFile]) -> io::Result<()> {
     }
     let mut rows =
         table(&["partition", "first offset", "last offset", "truncated", "acknowledged", "file"]);
-    for KeptFile { topic, records, path } in files {
+    for row in files {
         rows.add_row([
-            format!("{topic}-{}", records.id.partition),
-            records.offsets.start.to_string(),
-            (records.offsets.end.0 - 1).to_string(),
-            tidelog_admin::offset_argument::local_time(records.truncated_ms),
-            if records.is_known_loss { "yes" } else { "unknown" }.to_owned(),
-            path.display().to_string(),
+            format!("{}-{}", row.topic, row.partition),
+            row.first_offset.to_string(),
+            row.last_offset.to_string(),
+            tidelog_admin::offset_argument::local_time(row.truncated_ms),
+            if row.is_known_loss { "yes" } else { "unknown" }.to_owned(),
+            row.file.clone(),
         ]);
     }
     writeln!(out, "{rows}")
 }
 
-fn to_json(KeptFile { topic, records, path }: &KeptFile) -> Value {
-    json!({
-        "topic": topic,
-        "partition": records.id.partition,
-        "first_offset": records.offsets.start.0,
-        "last_offset": records.offsets.end.0 - 1,
-        "truncated_ms": records.truncated_ms,
-        "is_known_loss": records.is_known_loss,
-        "file": path.display().to_string(),
-    })
+fn to_row(KeptFile { topic, records, path }: &KeptFile) -> FileRow<'_> {
+    FileRow {
+        topic,
+        partition: records.id.partition,
+        first_offset: records.offsets.start.0,
+        last_offset: records.offsets.end.0 - 1,
+        truncated_ms: records.truncated_ms,
+        is_known_loss: records.is_known_loss,
+        file: path.display().to_string(),
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
     use tidelog_protocol::batch::builder::{BatchBuilder, marker_batch};
     use tidelog_types::{
         Entry, LeaderEpoch, ProducerEpoch, TopicIdPartition, Uuid,
