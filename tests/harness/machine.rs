@@ -43,8 +43,8 @@ pub(crate) fn test_name() -> Option<String> {
     name.contains("::").then_some(name)
 }
 
-/// Takes the share for `count` more nodes. Each of them then calls [`add_node`].
-pub(crate) fn take_share_for_nodes(count: usize) {
+/// Takes the share for `count` more nodes. The harness does that for those that it starts.
+pub fn take_share_for_nodes(count: usize) {
     TEST.with_borrow_mut(|test| test.take_share(test.nodes() + count));
 }
 

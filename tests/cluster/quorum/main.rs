@@ -6,6 +6,7 @@
 mod authorization;
 mod cluster_formation;
 mod console_access;
+mod console_failover;
 mod console_nodes;
 mod controller_kills;
 mod copied_settings;
@@ -21,6 +22,7 @@ mod operator_socket;
 mod outdated_nodes;
 mod partition_requests;
 mod real_timeouts;
+mod released_json;
 mod replication_defaults;
 mod size_limits;
 mod streams_groups;

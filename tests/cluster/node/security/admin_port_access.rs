@@ -21,7 +21,7 @@ use tidelog_tests::{
     node::{NODE_TIMEOUT, Node, Options},
     ports,
     short_loads::run_until_measured,
-    status::unwrapped,
+    status::{succeed, unwrapped},
 };
 
 const USERS: &str =
@@ -30,6 +30,7 @@ const ACLS: [(&str, &str); 2] = [
     ("authorizer.class.name", "org.apache.kafka.metadata.authorizer.StandardAuthorizer"),
     ("super.users", "User:root"),
 ];
+const FAR_FUTURE_SECONDS: u64 = 4_000_000_000;
 /// Asks for certificates on the admin port, and makes their CN the user's name.
 const CERTIFICATES: [(&str, &str); 3] = [
     ("listener.name.admin.ssl.client.auth", "requested"),
@@ -162,7 +163,6 @@ fn bearer(user: &str, expiry_seconds: u64) -> String {
 
 #[test]
 fn metrics_need_a_login_and_describe_on_the_cluster() {
-    const FAR_FUTURE_SECONDS: u64 = 4_000_000_000;
     let closed = ClosedNode::start("https", &[&ACLS[..], &CERTIFICATES, &TOKENS].concat());
     let other = CertificateAuthority::generate("other").unwrap();
     let stranger = other.issue("root", &[], Duration::from_hours(1)).unwrap();
@@ -355,4 +355,58 @@ fn a_tail_ends_with_its_token_or_its_user() {
     assert_eq!(closed.command("root", "user delete alice --yes").0, 0);
     let ended = tails.map(|mut tail| tail.any(|line| line.contains("your user was deleted")));
     assert_eq!(ended, [true, true]);
+}
+
+#[test]
+fn the_console_over_https_acts_as_the_user_of_a_token_or_a_certificate() {
+    let listeners =
+        format!("SASL_SSL://127.0.0.1:{},SSL://127.0.0.1:{}", ports::free(), ports::free());
+    let settings = [
+        ("console.write", "true"),
+        ("listeners", &*listeners),
+        ("listener.name.ssl.ssl.client.auth", "required"),
+        ("ssl.truststore.location", "DIR/ca.pem"),
+    ];
+    let closed =
+        ClosedNode::start("https", &[&ACLS[..], &CERTIFICATES, &TOKENS, &settings].concat());
+    for (topic, [root, alice]) in [
+        ("token", ["root", "alice"].map(|user| bearer(user, FAR_FUTURE_SECONDS))),
+        ("typed", ["root", "alice"].map(|user| as_password(user, FAR_FUTURE_SECONDS))),
+        ("certificate", ["root", "alice"].map(|user| format!("--cert {user}.pem"))),
+    ] {
+        let post = |login: &str, page: &str, form: &str| {
+            let arguments = format!("{login} --header Origin:{} --data {form}", closed.url);
+            closed.curl(&format!("/console/{page}"), &arguments).0
+        };
+        let (name, produce) = (format!("name={topic}"), format!("topics/{topic}/produce"));
+        assert_eq!([&alice, &root].map(|it| post(it, "new-topic", &name)), [403, 303], "{topic}");
+        assert_eq!([&alice, &root].map(|it| post(it, &produce, "value=payload")), [403, 303]);
+        let records = format!("/console/topics/{topic}/records/0/0");
+        let (status, page) = closed.curl(&records, &root);
+        assert!(status == 200 && page.contains("payload") && page.contains("root<"), "{page}");
+        assert_eq!(closed.curl(&records, &alice).0, 403);
+    }
+}
+
+#[test]
+fn the_commands_that_the_console_and_a_tip_suggest_run_as_shown() {
+    let closed = ClosedNode::start("https", &ACLS);
+    let dir = closed.dir.path();
+    // The console can't know the file's name, and uses the manual's.
+    fs::copy(dir.join("root.properties"), dir.join("client.properties")).unwrap();
+    let run_suggested = |text: &str| {
+        let command = text.split('`').find(|part| part.starts_with("tidelog ")).expect(text);
+        succeed(&format!("cd {}; {command}", dir.display()))
+    };
+    fs::write(dir.join("large"), vec![b'x'; 4 << 20]).unwrap();
+    assert_eq!(closed.command("root", "produce orders large --create --input whole -z zstd").0, 0);
+
+    let download = "/console/topics/orders/records/download?records=0.0&format=json";
+    let (status, refusal) = closed.curl(download, "-u root:hunter2");
+    assert_eq!(status, 400);
+    assert!(run_suggested(&refusal).len() > 4 << 20);
+
+    let (code, failure) = closed.command("root", "topic describe absent");
+    assert_eq!(code, 3, "{failure}");
+    assert!(run_suggested(&failure).contains("orders"));
 }

@@ -1,56 +1,28 @@
-// Uses the web console in headless Chromium. Each line of the input names a step and its arguments,
-// and gets the response "ok". Any error in the browser's console ends the program.
-//
-// usage: node console.js CONSOLE_URL BOOTSTRAP_SERVERS
-// SCREENSHOTS=FOLDER saves each page in light and dark, at 1280 and 390 pixels.
+// A user's daily work in the console. `browser.js` says how to run this.
 
 const assert = require("node:assert/strict");
-const { execSync } = require("node:child_process");
 const { readFileSync } = require("node:fs");
-const readline = require("node:readline");
 const { Kafka, logLevel } = require("kafkajs");
-const { chromium } = require("playwright-core");
+const { follow, home, open, openWindow, run, screenshots, see, submit, texts } = require("./browser");
 
-const [home, bootstrap] = process.argv.slice(2);
-const TIMEOUT_MS = 120000;
 const MARKUP = `"'></title><img src=x onerror=alert(1)><script>alert(2)</script>`;
 const HOSTILE = `${MARKUP}\x1b[2J\0\r\u202e`;
 const SHOWN = MARKUP + String.raw`\u{1b}[2J\u{0}\r\u{202e}`;
 const INVALID_UTF8 = Buffer.from([0x3c, 0xff, 0xc3, 0x28]);
 
-const problems = [];
+// A page refreshes within 10 s, and reports a missing response 3 s later.
+const OFFLINE_MS = 20000;
+
 let context, page;
 
 const kafka = (clientId) =>
   new Kafka({
     clientId,
-    brokers: bootstrap.split(","),
+    brokers: process.env.TIDELOG_BOOTSTRAP_SERVERS.split(","),
     logLevel: logLevel.NOTHING,
     connectionTimeout: 30000,
     retry: { retries: 20, maxRetryTime: 2000 },
   });
-const open = (path, tab = page) => tab.goto(home + path);
-const see = (selector, hasText, tab = page) => tab.locator(selector, { hasText }).first().waitFor();
-const texts = (selector) => page.locator(selector).allTextContents();
-
-// Activates a link or a button with the keyboard, and waits for the next page.
-async function follow(role, name, tab = page) {
-  const control = tab.getByRole(role, { name, exact: true }).first();
-  await Promise.all([tab.waitForEvent("load"), control.press("Enter")]);
-}
-
-async function submit(button, fields, tab = page) {
-  for (const [name, value] of Object.entries(fields)) {
-    await tab.locator(`[name="${name}"]:visible`).fill(value);
-  }
-  await follow("button", button, tab);
-}
-
-// Chromium logs an error for each page with an error status. This expects exactly that one.
-async function expectStatus(status, action) {
-  await Promise.all([context.waitForEvent("console"), action()]);
-  assert.match(problems.pop(), new RegExp(`status of ${status}`));
-}
 
 // Checks that the open page fits both widths, and that no user's text has become markup.
 async function inspect(name) {
@@ -58,20 +30,24 @@ async function inspect(name) {
     await page.setViewportSize({ width, height: 500 });
     const used = await page.evaluate(() => document.documentElement.scrollWidth);
     assert(used <= width, `${name} is ${used} pixels wide`);
-    for (const colorScheme of process.env.SCREENSHOTS ? ["dark", "light"] : []) {
-      await page.emulateMedia({ colorScheme });
-      const path = `${process.env.SCREENSHOTS}/${name}-${width}-${colorScheme}.png`;
-      await page.screenshot({ path, fullPage: true, caret: "initial" });
-    }
+    await screenshots(name);
   }
   assert.equal(await page.locator("main img, body script, [onerror]").count(), 0, name);
   assert.doesNotMatch(await page.content(), /[\x1b\0\u202e\ufffd]/, name);
 }
 
 async function produce(tab, fields) {
-  await open("topics/orders/produce", tab);
-  await submit("Write the record", fields, tab);
+  await open("topics/orders/produce", { tab });
+  await submit("Write the record", fields, { tab });
   await see(".box", "The record was written", tab);
+}
+
+async function copyValue() {
+  await context.grantPermissions(["clipboard-read", "clipboard-write"]);
+  await page.bringToFront();
+  await page.getByRole("button", { name: "Copy the value" }).click();
+  await see("button", "Copied");
+  return page.evaluate(() => navigator.clipboard.readText());
 }
 
 // Avro's encodings of a long and of a string.
@@ -85,6 +61,11 @@ const string = (text) => Buffer.concat([long(Buffer.byteLength(text)), Buffer.fr
 const framed = (id, ...parts) => Buffer.concat([Buffer.from([0, 0, 0, 0, id]), ...parts]);
 
 const steps = {
+  async start() {
+    page = await openWindow();
+    context = page.context();
+  },
+
   async tour(state) {
     const cluster = ["", "/load", "/nodes/1", "/clients", "/transactions", "/access"].map((tab) => `cluster${tab}`);
     for (const path of ["", "?range=6h", "topics", "groups", ...cluster]) {
@@ -99,7 +80,7 @@ const steps = {
     await open("topics");
     await follow("link", "Create a topic");
     const fields = { name: "orders", partitions: "3", settings: `retention.ms=${MARKUP}` };
-    await expectStatus(400, () => submit("Create the topic", fields));
+    await submit("Create the topic", fields, { status: 400 });
     await see("[role=alert]", "retention.ms");
     await inspect("create-rejected");
     await submit("Create the topic", { settings: "retention.ms=1d" });
@@ -114,9 +95,10 @@ const steps = {
   },
 
   async produceAndSearch() {
-    const value = '{"item":"anchor","count":2}';
+    const value = String.raw`{"item":"anchor\u0021","count":2}`;
     await produce(page, { key: "customer-7", value, headers: "trace=4bf9", partition: "0" });
-    assert.deepEqual(await texts(".value"), ['{\n  "item": "anchor",\n  "count": 2\n}']);
+    assert.deepEqual(await texts(".value"), ['{\n  "item": "anchor!",\n  "count": 2\n}']);
+    assert.equal(await copyValue(), value);
     await inspect("record");
     await produce(page, { value: "another record", partition: "1" });
     await follow("link", "Records");
@@ -205,11 +187,7 @@ const steps = {
     await see(".value .json-key", "onerror");
     const expected = { id: 7, status: "paid", at, labels };
     assert.deepEqual(JSON.parse(await page.locator(".value").innerText()), expected);
-    await context.grantPermissions(["clipboard-read", "clipboard-write"]);
-    await page.bringToFront();
-    await page.getByRole("button", { name: "Copy the value" }).click();
-    await see("button", "Copied");
-    assert.deepEqual(JSON.parse(await page.evaluate(() => navigator.clipboard.readText())), expected);
+    assert.deepEqual(JSON.parse(await copyValue()), expected);
     await inspect("decoded");
     const download = page.waitForEvent("download");
     await page.getByRole("link", { name: "Download" }).click();
@@ -230,7 +208,7 @@ const steps = {
     await see(".warning", "Consumers that expect a schema will fail");
     await inspect("produce-without-schema");
     const misfit = { value: JSON.stringify({ ...value, at: MARKUP }), value_schema: "1" };
-    await expectStatus(400, () => submit("Write the record", misfit));
+    await submit("Write the record", misfit, { status: 400 });
     await see("[role=alert]", "field at: expected a timestamp");
     await inspect("produce-misfit");
     await submit("Write the record", { value: JSON.stringify(value, null, 2) });
@@ -298,13 +276,13 @@ const steps = {
     await see("#charts figure", "Unread records");
     await inspect("hostile-group");
     await follow("link", "Reset offsets");
-    await expectStatus(400, () => submit("Preview", { to: "end" }));
+    await submit("Preview", { to: "end" }, { status: 400 });
     await see("[role=alert]", `has 1 member: ${SHOWN}`);
     await inspect("hostile-reset");
     await follow("link", SHOWN);
     await follow("link", "Delete");
     await see(".warning", "The group has members");
-    await expectStatus(400, () => follow("button", "Delete the group"));
+    await follow("button", "Delete the group", { status: 400 });
     await see("[role=alert]", `has 1 member: ${SHOWN}`);
     await inspect("hostile-delete-group");
     await open("cluster/clients");
@@ -345,8 +323,19 @@ const steps = {
     await page.locator('[name="events.filter"]').fill("typed");
   },
 
+  async isOffline(...otherPorts) {
+    await page.locator("#offline").waitFor({ timeout: OFFLINE_MS });
+    await see("#offline time", /\d:\d\d:\d\d/);
+    const links = await page.locator("#offline a").evaluateAll((all) => all.map((it) => it.href));
+    assert.deepEqual(links, otherPorts.map((port) => `http://127.0.0.1:${port}/console/`));
+  },
+
+  async isOnline() {
+    await page.locator("#offline").waitFor({ state: "hidden" });
+  },
+
   async nodeIsDown(node) {
-    await see("#health .box", new RegExp(`Broker ${node} at \\S+ is down.*start it again`));
+    await see("#health .box", new RegExp(`Node ${node} at \\S+ is down.*start it again`));
     await see("h1", "The cluster is not healthy");
     await see("#events td", `left the ISR`);
     await inspect("node-down");
@@ -372,37 +361,12 @@ const steps = {
 
   async deleteTopic() {
     await open("topics/orders/delete");
-    await expectStatus(400, () => submit("Delete the topic", { name: "order" }));
+    await submit("Delete the topic", { name: "order" }, { status: 400 });
     await inspect("delete");
     await submit("Delete the topic", { name: "orders" });
-    await expectStatus(404, () => open("topics/orders"));
+    await open("topics/orders", { status: 404 });
     await inspect("not-found");
   },
 };
 
-async function main() {
-  const browser = await chromium.launch({
-    executablePath: execSync("command -v chromium", { encoding: "utf8" }).trim(),
-    args: ["--disable-gpu", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"],
-  });
-  context = await browser.newContext();
-  context.setDefaultTimeout(TIMEOUT_MS);
-  context.on("console", (it) => it.type() === "error" && problems.push(it.text()));
-  context.on("weberror", (it) => problems.push(it.error().stack));
-  context.on("dialog", (it) => problems.push(`a dialog: ${it.message()}`) && it.dismiss());
-  context.on("request", (it) => it.url().startsWith(home) || problems.push(it.url()));
-  page = await context.newPage();
-  for await (const line of readline.createInterface({ input: process.stdin })) {
-    const [step, ...values] = line.split(" ");
-    await steps[step](...values);
-    assert.deepEqual(problems, [], line);
-    console.log("ok");
-  }
-  await browser.close();
-  process.exit(0);
-}
-
-main().catch(async (error) => {
-  console.error(error, problems, page?.url(), await page?.innerText("body").catch(String));
-  process.exit(1);
-});
+run(steps);
