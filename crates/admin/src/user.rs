@@ -40,8 +40,8 @@ pub async fn listed(cluster: &mut Cluster) -> Result<Vec<UserRow>, Failure> {
     Ok(rows)
 }
 
-/// Returns the principals in one node's `super.users`, or none if it has no authorizer. They are
-/// unknown if the user lacks DescribeConfigs on the cluster, and Apache Kafka hides them.
+/// Returns the principals in one node's `super.users`. They are unknown if the user lacks
+/// DescribeConfigs on the cluster, and Apache Kafka hides them.
 pub async fn super_users(cluster: &mut Cluster) -> Option<Vec<String>> {
     // Brokers would record a refusal.
     if !Rights::on_cluster(cluster).await.ok()?.allows(AclOperation::DescribeConfigs) {
@@ -54,11 +54,7 @@ pub async fn super_users(cluster: &mut Cluster) -> Option<Vec<String>> {
         .filter(|id| cluster.can_reach(*id))
         .min_by_key(|id| server_of(&cluster.metadata, *id).as_ref() != Some(&cluster.server))?;
     let settings = describe_node(cluster, id.0).await.ok()?;
-    let value = |key: &str| settings.get(key)?.current.value.as_deref();
-    if value("authorizer.class.name").is_none_or(|name| name.trim().is_empty()) {
-        return Some(Vec::new());
-    }
-    let principals = value("super.users")?.split(';').map(str::trim);
+    let principals = settings.get("super.users")?.current.value.as_ref()?.split(';').map(str::trim);
     Some(principals.filter(|principal| !principal.is_empty()).map(str::to_owned).collect())
 }
 

@@ -1,17 +1,13 @@
 //! `tidelog user import`: copies Apache Kafka's SCRAM users, who keep their passwords.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
-};
+use std::{collections::BTreeMap, path::PathBuf};
 
 use clap::Args;
 use tidelog_admin::{
     command_error::{Exit, Failure},
-    config::requests::describe_node,
     reassignment::requests::{check, with_failover},
     text::{count, shell_word},
-    user::{VERSION, listed},
+    user::{VERSION, listed, super_users},
 };
 use tidelog_client::Cluster;
 use tidelog_protocol::user_import::{Users, to_request};
@@ -120,13 +116,15 @@ async fn preview(
     cluster: &mut Cluster,
     users: &[ImportedUser],
 ) -> Result<(), Failure> {
-    let mut here = listed(cluster).await?;
+    let here = listed(cluster).await?.into_iter().map(|user| (user.name, user.mechanisms));
+    let mut here = BTreeMap::from_iter(here);
     let super_users = super_users(cluster).await.unwrap_or_else(|| {
         output::note("warning: super users are not marked, because super.users can't be read");
-        BTreeSet::new()
+        Vec::new()
     });
     let row = |name: &str, mechanisms: String, state: &str| {
-        let mark = if super_users.contains(name) { ", SUPER USER" } else { "" };
+        let is_super_user = super_users.iter().any(|it| it.strip_prefix("User:") == Some(name));
+        let mark = if is_super_user { ", SUPER USER" } else { "" };
         vec![output::name_cell(name), mechanisms, format!("{state}{mark}")]
     };
     let mut rows = Vec::new();
@@ -148,14 +146,6 @@ async fn preview(
         output::note("warning: this connection has no TLS, so it would expose the users' keys");
     }
     Ok(())
-}
-
-/// Returns the names in one node's `super.users`.
-async fn super_users(cluster: &mut Cluster) -> Option<BTreeSet<String>> {
-    cluster.refresh(Some(&[])).await.ok()?;
-    let node = cluster.metadata.controller_id.0;
-    let list = describe_node(cluster, node).await.ok()?.remove("super.users")?.current.value?;
-    Some(list.split(';').filter_map(|it| it.strip_prefix("User:")).map(str::to_owned).collect())
 }
 
 async fn send(cluster: &Cluster, users: &[ImportedUser]) -> Result<Rejections, Failure> {

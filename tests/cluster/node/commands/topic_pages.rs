@@ -19,7 +19,7 @@ fn writable() -> Options {
 fn hidden_fields(page: &str) -> String {
     let field = |name: &str| {
         let (_, rest) = page.split_once(&format!("name=\"{name}\" value=\"")).expect(page);
-        format!("{name}={}", rest.split('"').next().unwrap())
+        format!("{name}={}", rest.split('"').next().expect("a value"))
     };
     ["once", "previewed"].map(field).join("&")
 }
