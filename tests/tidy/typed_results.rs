@@ -21,13 +21,18 @@ const OFFLINE_COMMANDS: &[&str] = &[
 ];
 
 /// The files that may handle untyped JSON, each with the reason.
-pub const UNTYPED: &[(&str, &str)] =
-    &[("crates/bench/src/run.rs", "lists the values of all flags, and names none")];
+pub const UNTYPED: &[(&str, &str)] = &[
+    ("crates/bench/src/run.rs", "lists the values of all flags, and names none"),
+    ("crates/cli/src/schema/api.rs", "reads the errors of any vendor's registry"),
+    ("crates/cli/src/schema/changes.rs", "builds a request to a registry"),
+    ("crates/cli/src/schema/compare.rs", "compares all that two registries return"),
+    ("crates/cli/src/schema/views.rs", "passes on the keys that a registry adds"),
+];
 /// This file finds the commands in the text that a node has written.
 const COMMAND_PARSER: &str = "crates/admin/src/advice.rs";
 
-/// The maps whose keys users choose or type.
-const NAMED_BY_USERS: &[&str] = &["fields", "query", "settings"];
+/// Maps that are no JSON: a request's fields, settings, and a node's metrics.
+const OTHER_MAPS: &[&str] = &["fields", "form", "query", "self", "settings", "metrics"];
 
 /// Returns one message for each line that breaks a rule.
 pub fn check(files: &[Source]) -> Vec<String> {
@@ -71,16 +76,21 @@ pub fn untyped_lines(file: &Source) -> Vec<usize> {
 fn is_lookup_of_field(receiver: &str, rest: &str) -> bool {
     let key = rest.split('"').next().unwrap_or_default();
     let is_field = key.starts_with(char::is_alphabetic) && key.chars().all(is_in_name);
-    is_field && !NAMED_BY_USERS.iter().any(|map| receiver.ends_with(map))
+    is_field && !OTHER_MAPS.iter().any(|map| receiver.ends_with(map))
 }
 
 /// Returns the numbers of the lines that have a command in backticks, outside clap's help.
 fn lines_with_commands(file: &Source) -> Vec<usize> {
+    let is_help = |name: &str| {
+        name.contains("HELP")
+            || name.contains("EXAMPLES")
+            || file.text.contains(&format!("_help = {name}"))
+    };
     let mut numbers = Vec::new();
     let mut end_of_help = None;
     for (number, line) in code_lines(file) {
         let constant = line.split_once("const ").and_then(|(_, rest)| rest.split_once(':'));
-        if constant.is_some_and(|(name, _)| name.contains("HELP") || name.contains("EXAMPLES")) {
+        if constant.is_some_and(|(name, _)| is_help(name)) {
             end_of_help = Some("\";");
         } else if line.starts_with("#[command(") || line.starts_with("#[arg(") {
             end_of_help = Some(")]");

@@ -14,6 +14,7 @@ use axum::{
     response::Response,
 };
 use percent_encoding::percent_decode;
+use tidelog_admin::{advice, advice::suggest};
 use tidelog_client::Relay;
 use tidelog_records::{LocalRegistry, RegistrySettings, SchemaCodec};
 use tokio::{
@@ -172,10 +173,11 @@ impl Console {
         let form = match head.method {
             Method::GET | Method::HEAD => None,
             Method::POST if percent_decode(&body).decode_utf8().is_err() => {
-                return Err(PageError::invalid(
-                    "form",
-                    "expected UTF-8; `tidelog produce` takes any bytes",
-                ));
+                let tip = advice![
+                    suggest("produce --help").without_flags(),
+                    " shows how to write any bytes"
+                ];
+                return Err(PageError::new(StatusCode::BAD_REQUEST, "form: expected UTF-8", tip));
             }
             Method::POST => Some(Fields::parse(&body)),
             _ => return Err(PageError::wrong_method()),

@@ -19,5 +19,5 @@ fn every_command_and_page_keeps_its_keys_and_types() {
     check.current_dir(root().join("tests/clients/python"));
     check.args(["-B", "-m", "json_shapes", "check"]).arg(tidelog()).arg("json_shapes/released.txt");
     check.args((0..PORTS).map(|_| ports::free().to_string()));
-    println!("{}", run(check, ""));
+    run(check, "");
 }

@@ -150,8 +150,8 @@ fn grid<R>(
                 tbody {
                     @for row in rows {
                         tr {
-                            @for ((_, _, cell), is_number) in &columns {
-                                td.number[*is_number] { (cell(row)) }
+                            @for ((_, label, cell), is_number) in &columns {
+                                td.number[*is_number] data-label=(label) { (cell(row)) }
                             }
                         }
                     }
