@@ -1,6 +1,7 @@
 """Puts every feature to use, and takes a sample of each command and page."""
 
 import json
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -95,7 +96,9 @@ class Scenario:
             self.restore,
         ]:
             self.samples.stage = stage.__name__
+            began = time.monotonic()
             stage()
+            print(f"{stage.__name__}: {time.monotonic() - began:.1f} s", flush=True)
 
     def start(self) -> None:
         for folder in ["store", "sources"]:
