@@ -73,11 +73,11 @@ class Features(unittest.TestCase):
 
     def test_only_a_row_without_its_own_limit_has_an_allowance_for_noise(self) -> None:
         for row, ratios, misses in [
-            (self.ROW, [1.05, 2, 2], []),
-            (self.ROW, [1.2, 2, 2], ["too slow"]),
+            (self.ROW, [1.05, 2.0, 2.0], []),
+            (self.ROW, [1.2, 2.0, 2.0], ["too slow"]),
             (self.ROW._replace(limit=1), [0.5, 1.05, 1.05], ["too slow"]),
-            (self.ROW._replace(limit=3), [2, 2, 9], []),
-            (self.ROW._replace(is_bound_by_sync=True), [9, 9, 9], []),
+            (self.ROW._replace(limit=3), [2.0, 2.0, 9.0], []),
+            (self.ROW._replace(is_bound_by_sync=True), [9.0, 9.0, 9.0], []),
         ]:
             self.assertEqual(self.outcome(row, ratios).misses(), misses, (row, ratios))
 

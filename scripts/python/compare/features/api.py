@@ -10,6 +10,7 @@ from compare.features.rows import Trial, beside_kafka
 from compare.features.site import (
     COMMITTED,
     EARLIEST,
+    FULL_BATCH_RECORDS,
     LATEST,
     MAX_TIMESTAMP,
     TIMEOUT_MS,
@@ -77,6 +78,13 @@ def one_by_one(site: Site, api: str, requests: list[Message]) -> float:
     return sum(seconds for seconds, _ in results)
 
 
+def put_load(site: Site, topic: str, *flags: object) -> Report:
+    """Runs `tidelog bench`, and returns its figures."""
+    found = figures(bench(site.arguments, Broker(site.addresses.kafka_api), topic, [*flags]))
+    expect("errors of the load", found["errors"], [])
+    return found
+
+
 def metadata(site: Site) -> Trial:
     fields = {"Topics": [{"Name": topic} for topic in site.topics], "AllowAutoTopicCreation": False}
     return repeated(site, "Metadata", fields, "Topics.Partitions", 3 * site.size)
@@ -112,14 +120,29 @@ def offsets_by_time(site: Site) -> Trial:
 
 
 def greatest_timestamp_of_long_topic(site: Site) -> Trial:
-    return repeated(site, "ListOffsets", offsets_at({site.long_topic: 1}, MAX_TIMESTAMP),
-                    "Topics.Partitions.Offset", [1000 * site.size - 1], list)
+    last_batches = [end - FULL_BATCH_RECORDS for end in site.end_offsets(site.long_topics)]
+    return repeated(site, "ListOffsets", offsets_at(site.long_topics, MAX_TIMESTAMP),
+                    "Topics.Partitions.Offset", last_batches, list)
+
+
+def greatest_timestamp_of_small_batches(site: Site) -> Trial:
+    topic = site.new_topic("trickled")
+    put_load(site, topic, "--batch-records", 50, "--concurrency", 8, "--rate", 20 * site.size,
+             "--warmup", 0, "--duration", 1)
+    newest = site.client.call("ListOffsets", **offsets_at({topic: 1}, MAX_TIMESTAMP))
+    timestamp, = values_at(newest, "Topics.Partitions.Timestamp")
+    later = site.client.call("ListOffsets", **offsets_at({topic: 1}, timestamp + 1))
+    expect("a later record", values_at(later, "Topics.Partitions.Offset"), [-1])
+    return repeated(site, "ListOffsets", offsets_at({topic: 1}, MAX_TIMESTAMP),
+                    "Topics.Partitions.Timestamp", [timestamp], list)
 
 
 def time_in_long_topic(site: Site) -> Trial:
-    offset = 700 * site.size + 500
-    fields = offsets_at({site.long_topic: 1}, site.shapes.first_timestamp + offset)
-    return repeated(site, "ListOffsets", fields, "Topics.Partitions.Offset", [offset], list)
+    ends = site.end_offsets(site.long_topics)
+    middle = ends[0] // FULL_BATCH_RECORDS // 2 * FULL_BATCH_RECORDS
+    fields = offsets_at(site.long_topics, site.shapes.first_timestamp + middle)
+    return repeated(site, "ListOffsets", fields, "Topics.Partitions.Offset",
+                    [middle] * len(ends), list)
 
 
 def leader_epochs(site: Site) -> Trial:
@@ -143,13 +166,7 @@ def produce(site: Site) -> Trial:
 def write_beside_connections(site: Site) -> Trial:
     """The 99th percentile, while five connections for each unit each write a record a second."""
     topic, connections = site.new_topic("quiet", site.size // 10), 5 * site.size
-
-    def load(*flags: object) -> Report:
-        found = figures(bench(site.arguments, Broker(site.addresses.kafka_api), topic,
-                              ["--batch-records", 1, "--inflight", 1, "--idempotent", *flags]))
-        expect("errors of the load", found["errors"], [])
-        return found
-
+    load = partial(put_load, site, topic, "--batch-records", 1, "--inflight", 1, "--idempotent")
     if site.is_kafka and site.arguments.warmup:
         load("--concurrency", 32, "--warmup", 0,
              "--duration", PRODUCE_WARMUP_FACTOR * site.arguments.warmup)
@@ -387,9 +404,11 @@ ROWS = [
     beside_kafka("ListOffsets, by time", offsets_by_time, limit=1),
     beside_kafka("ListOffsets, greatest timestamp",
                  partial(list_offsets, MAX_TIMESTAMP, lambda records: records - 1), limit=1),
-    beside_kafka("ListOffsets, greatest timestamp of a long partition",
+    beside_kafka("ListOffsets, greatest timestamp of long partitions",
                  greatest_timestamp_of_long_topic, limit=1),
-    beside_kafka("ListOffsets, by time in a long partition", time_in_long_topic),
+    beside_kafka("ListOffsets, greatest timestamp of small batches",
+                 greatest_timestamp_of_small_batches, limit=1),
+    beside_kafka("ListOffsets, by time in long partitions", time_in_long_topic),
     beside_kafka("OffsetForLeaderEpoch", leader_epochs),
     beside_kafka("Fetch, small partitions", fetch_small_topics),
     beside_kafka("DescribeConfigs", describe_configs),
@@ -418,7 +437,7 @@ ROWS = [
     beside_kafka("ShareGroupHeartbeat, joins", partial(join_one_group, "Share", 10),
                  is_bound_by_sync=True),
     beside_kafka("InitProducerId", init_producer_ids, is_bound_by_sync=True),
-    beside_kafka("DeleteRecords", delete_records),
+    beside_kafka("DeleteRecords", delete_records, is_bound_by_sync=True),
     beside_kafka("IncrementalAlterConfigs", alter_configs),
     beside_kafka("CreateAcls", partial(acl_life, "create")),
     beside_kafka("DeleteAcls", partial(acl_life, "delete")),

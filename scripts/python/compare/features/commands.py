@@ -21,8 +21,8 @@ SECONDS_MAX = 60
 # The user's profile and variables are not to redirect a command to another cluster.
 ENVIRONMENT = {name: value for name, value in os.environ.items()
                if not name.startswith(("TIDELOG_", "KAFKA_", "KCAT_"))}
-# Without these, kcat pauses when its queue is full, and waits at the end of a partition.
-KCAT_CONSUMER = ["-C", "-e", "-q", "-X", "fetch.wait.max.ms=10",
+# Without these, kcat may pause to look offsets up, when its queue is full, and at a log's end.
+KCAT_CONSUMER = ["-C", "-o", 0, "-e", "-q", "-X", "fetch.wait.max.ms=10",
                  "-X", "queued.min.messages=10000000", "-X", "queued.max.messages.kbytes=1000000"]
 ORDER_FIELDS = {"id": "long", "customer": "string", "status": "string", "total": "double",
                 "note": "string"}
@@ -187,7 +187,7 @@ def script_consume(kind: str, site: Site) -> Trial:
 def produce_values(site: Site, body: Message, values: Iterable[object]) -> tuple[str, Trial]:
     topic, _ = topic_with_schema(site, body)
     lines = [json.dumps(value, separators=(",", ":")) for value in values]
-    file = site.shapes.file(topic, lines)
+    file = site.shapes.file(f"values-{next(site.serial_numbers)}", lines)
     return topic, writing(site, topic, tidelog(site, "produce", topic, file), len(lines))
 
 
@@ -215,7 +215,7 @@ def wide_values(family: registry.Family, site: Site) -> Trial:
 def check_toml(site: Site) -> Trial:
     """A long file, in which the command must find the one unknown key."""
     keys = [f'"listener.name.l{number}.connections.max.reauth.ms" = 1'
-            for number in range(10 * site.size)]
+            for number in range(20 * site.size)]
     file = site.shapes.file("node.toml", [*keys, '"misspelt.key" = 1'])
     return printing([site.arguments.tidelog, "config", "check", file], "misspelt.key", 1,
                     INVALID_SETTINGS)

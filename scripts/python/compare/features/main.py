@@ -5,7 +5,7 @@
     scripts/compare features --size 170 --seed 2 --report features.json
 
 Each row runs at --size and at ten times that. The table has the larger run: by default 1,000
-groups, 3,000 partitions, a partition of a million records, and 300,000 records for the commands.
+groups, 3,000 partitions, a topic of a million records, and 300,000 records for the commands.
 
     ratio     Tidelog's time over the peer's: the median of the rounds, whose range is the spread
     limit     the highest ratio that passes; "sync" if only Tidelog waits for syncs
@@ -22,12 +22,20 @@ import statistics
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from http.client import HTTPException
 from pathlib import Path
+from urllib.parse import urlsplit
 
-from compare.brokers import Cluster, await_brokers, free_port, kafka_cluster, tidelog_cluster
+from compare.brokers import (
+    Broker,
+    Cluster,
+    await_brokers,
+    free_port,
+    kafka_cluster,
+    tidelog_cluster,
+)
 from compare.features import api, commands, console, metrics, registry
 from compare.features.rows import FACTOR, Outcome, Row, Times, Trial, results_table, worst_first
 from compare.features.shapes import Shapes
@@ -41,8 +49,8 @@ INTERFACES = {"api": api.ROWS, "command": commands.ROWS, "console": console.ROWS
               "registry": registry.ROWS, "metrics": metrics.ROWS}
 # A turn repeats its trial for this long, and counts the median.
 TURN_SECONDS = 0.05
-# A row whose round takes longer has no further round at that size.
-ROUND_SECONDS_MAX = 10
+# A row that takes Tidelog longer has no further round.
+TRIAL_SECONDS_MAX = 10
 SIZE_MIN = 10
 DISK_BYTES_PER_UNIT = 30 * 10**6
 # Both brokers get these. Members stay without heartbeats, and the clients may do everything.
@@ -56,6 +64,8 @@ SETTINGS = [
 ONE_KAFKA = [f"{log}.{setting}=1"
              for log in ["transaction.state.log", "share.coordinator.state.topic"]
              for setting in ["replication.factor", "min.isr"]]
+# With the default of 50, thousands of connections wait for TCP to retransmit.
+BACKLOG = "socket.listen.backlog.size=4096"
 
 
 def main() -> None:
@@ -66,52 +76,62 @@ def main() -> None:
     with ExitStack() as stack:
         home = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=arguments.dir)))
         check_disk(home, False, arguments.size * DISK_BYTES_PER_UNIT)
-        brokers, addresses = start_brokers(arguments, home, stack)
+        sizes = [arguments.size, FACTOR * arguments.size]
+        brokers, sites = start_sites(arguments, home, sizes, stack)
         meter = DisturbanceMeter(brokers.cpu_seconds())
-        for size in [arguments.size, FACTOR * arguments.size]:
-            shapes = Shapes(size, arguments.seed, home)
-            measure(arguments, outcomes, [Site(arguments, each, shapes) for each in addresses])
+        measure(arguments, outcomes, sites)
         disturbance = meter.share(brokers.cpu_seconds())
     report(arguments, worst_first(outcomes), disturbance)
     sys.exit(any(outcome.misses() for outcome in outcomes))
 
 
-def start_brokers(arguments: argparse.Namespace, home: Path,
-                  stack: ExitStack) -> tuple[Cluster, list[Addresses]]:
-    """Starts Tidelog, and then Kafka if a row needs it."""
-    registry_address = f"127.0.0.1:{free_port()}"
-    starts = [(tidelog_cluster, [f"registry.listener={registry_address}"])]
-    if any(row.peer and row.peer.is_on_kafka for row in arguments.rows):
-        starts.append((kafka_cluster, KEPT_KAFKA + ONE_KAFKA))
-    nodes = []
-    for start, settings in starts:
-        cluster = stack.enter_context(
-            start(arguments, Path(tempfile.mkdtemp(dir=home)), 1, *SETTINGS, *settings))
+def start_sites(arguments: argparse.Namespace, home: Path, sizes: list[int],
+                stack: ExitStack) -> tuple[Cluster, list[list[Site]]]:
+    """Starts a Tidelog node for each size, and one Kafka for all if a row needs it. Returns those
+    nodes, and for each size Tidelog's site and then Kafka's."""
+    nodes: list[Broker] = []
+
+    def start(cluster_of: Callable[..., AbstractContextManager[Cluster]], *settings: str) -> Broker:
+        directory = Path(tempfile.mkdtemp(dir=home))
+        cluster = stack.enter_context(cluster_of(arguments, directory, 1, *SETTINGS, *settings))
         stack.callback(cluster.send, signal.SIGKILL)  # a shutdown can take minutes
         await_brokers(cluster)
-        nodes += cluster.nodes
-    ours = Addresses(nodes[0].address, nodes[0].metrics.split("/")[2], registry_address)
-    return Cluster(nodes, 1), [ours, *(Addresses(node.address) for node in nodes[1:])]
+        nodes.extend(cluster.nodes)
+        return nodes[-1]
+
+    kafkas = []
+    if any(row.peer and row.peer.is_on_kafka for row in arguments.rows):
+        kafka = start(kafka_cluster, *KEPT_KAFKA, *ONE_KAFKA, BACKLOG)
+        kafkas.append(Addresses(kafka.address))
+    sites = []
+    for size in sizes:
+        registry_address = f"127.0.0.1:{free_port()}"
+        node = start(tidelog_cluster, f"registry.listener={registry_address}")
+        ours = Addresses(node.address, urlsplit(node.metrics).netloc, registry_address)
+        shapes = Shapes(size, arguments.seed, home)
+        sites.append([Site(arguments, addresses, shapes) for addresses in [ours, *kafkas]])
+    return Cluster(nodes, 1), sites
 
 
-def measure(arguments: argparse.Namespace, outcomes: list[Outcome], sites: list[Site]) -> None:
-    """Prepares all rows at one size, and then runs rounds over all of them. So every round meets
-    the same data, and Java's compiler has time between a row's warm-up and its first round."""
-    size, started = sites[0].size, time.monotonic()
-    prepared = []
+def measure(arguments: argparse.Namespace, outcomes: list[Outcome],
+            sites: list[list[Site]]) -> None:
+    """Prepares all rows, and then runs rounds over all of them. So every round meets the same data,
+    and Java's compiler has time between a row's warm-up and its first round. A row's two sizes run
+    back to back, so that a change in the machine's speed doesn't look like growth."""
+    started, prepared = time.monotonic(), []
     for outcome in outcomes:
-        if not outcome.error:
-            with noting_failure(outcome, size):
-                prepared.append((outcome, prepare(outcome.row, sites, arguments.warmup)))
-    say(f"size {size}: prepared in {time.monotonic() - started:.0f} s")
+        with noting_failure(outcome):
+            prepared.append((outcome, [prepare(outcome.row, each, arguments.warmup)
+                                       for each in sites]))
+    say(f"the data and the warm-up took {time.monotonic() - started:.0f} s")
     for number in range(arguments.rounds):
         started = time.monotonic()
-        for outcome, trials in prepared:
-            times = outcome.small if size == arguments.size else outcome.large
-            if not outcome.error and sum(times.ours[:1] + times.peers[:1]) < ROUND_SECONDS_MAX:
-                with noting_failure(outcome, size):
-                    measure_round(trials, times, number)
-        say(f"size {size}: round {number + 1} took {time.monotonic() - started:.0f} s")
+        for outcome, (small, large) in prepared:
+            if not outcome.error and sum(outcome.large.ours[:1]) < TRIAL_SECONDS_MAX:
+                with noting_failure(outcome):
+                    measure_round(small, outcome.small, number)
+                    measure_round(large, outcome.large, number)
+        say(f"round {number + 1} took {time.monotonic() - started:.0f} s")
 
 
 def prepare(row: Row, sites: list[Site], warmup_seconds: float) -> list[Trial]:
@@ -140,13 +160,13 @@ def turn(trial: Trial, seconds: float) -> float:
 
 
 @contextmanager
-def noting_failure(outcome: Outcome, size: int) -> Iterator[None]:
+def noting_failure(outcome: Outcome) -> Iterator[None]:
     """A row's failure ends only that row. A LookupError means that a response has another form."""
     try:
         yield
     except (WrongResult, OSError, HTTPException, LookupError, ValueError) as error:
-        outcome.error = f"at size {size}: {error or repr(error)}"
-        say(f"{outcome.row.name} has failed {outcome.error}")
+        outcome.error = " ".join(str(error).split()) or repr(error)
+        say(f"{outcome.row.name} has failed: {outcome.error}")
 
 
 def report(arguments: argparse.Namespace, outcomes: list[Outcome], disturbance: float) -> None:
@@ -157,7 +177,7 @@ def report(arguments: argparse.Namespace, outcomes: list[Outcome], disturbance: 
     print(described, "", results_table(outcomes), sep="\n")
     for outcome in outcomes:
         if outcome.error:
-            print(f"* {outcome.row.name} has failed {outcome.error}")
+            print(f"* {outcome.row.name} has failed: {outcome.error}")
     print(f"{sum(not outcome.misses() for outcome in outcomes)} of {len(outcomes)} rows pass.")
     if arguments.report:
         content = {"conditions": described, "size": arguments.size, "seed": arguments.seed,

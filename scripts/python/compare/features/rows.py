@@ -64,8 +64,8 @@ class Outcome:
         return median(self.large.ratios())
 
     def growth(self) -> float | None:
-        small, large = median(self.small.ours), median(self.large.ours)
-        return large / small / FACTOR if small and large else None
+        pairs = zip(self.small.ours, self.large.ours, strict=False)
+        return median([large / small / FACTOR for small, large in pairs])
 
     def misses(self) -> list[str]:
         found = ["failed"] if self.error else []

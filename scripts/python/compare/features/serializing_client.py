@@ -10,7 +10,7 @@ from collections.abc import Callable
 from io import BytesIO
 from typing import Any, NamedTuple
 
-from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
+from confluent_kafka import Consumer, Producer, TopicPartition
 
 FIELDS = {"id": "long", "customer": "string", "status": "string", "total": "double",
           "note": "string"}
@@ -70,7 +70,7 @@ def consume(address: str, topic: str, codec: Codec, count: str) -> None:
                          "enable.auto.commit": False, "queued.min.messages": 10**7,
                          "fetch.wait.max.ms": 10})
     consumer.list_topics(topic)
-    consumer.assign([TopicPartition(topic, 0, OFFSET_BEGINNING)])
+    consumer.assign([TopicPartition(topic, 0, 0)])
     missing = int(count)
     while missing:
         for record in consumer.consume(min(missing, 1000)):

@@ -22,6 +22,9 @@ TIMEOUT_MS = 50_000
 SESSION_MS, TRANSACTION_MS = 1_800_000, 900_000
 # Each group has read so many records of each of its partitions.
 COMMITTED = 4
+# So many of the largest records fit into a batch of 1 MB.
+FULL_BATCH_RECORDS = 3500
+LONG_PARTITIONS = 4
 TOPIC_RESOURCE, LITERAL, READ, ALLOW, SCRAM_SHA_256 = 2, 3, 3, 3, 1
 
 
@@ -60,16 +63,14 @@ class Site:
         return next(iter(self.topics))
 
     @cached_property
-    def long_topic(self) -> str:
-        """One partition with a batch of 1,000 records for each unit of the size, 1 s apart."""
-        topic = self.new_topic("long")
-        for number in range(self.size):
-            self.produce(topic, [self.shapes.shifted(self.thousand_records, 1000 * number)])
-        return topic
-
-    @cached_property
-    def thousand_records(self) -> bytes:
-        return self.shapes.batch(1000, step_ms=1)
+    def long_topics(self) -> Topics:
+        """1,000 records for each unit of the size, as a bulk load writes them: in the largest
+        batches, whose records share a timestamp. That is the first one plus the batch's offset."""
+        topic = self.new_topic("long", LONG_PARTITIONS)
+        batch = self.shapes.batch(FULL_BATCH_RECORDS)
+        for offset in range(0, 1000 * self.size // LONG_PARTITIONS, FULL_BATCH_RECORDS):
+            self.produce(topic, [self.shapes.shifted(batch, offset)] * LONG_PARTITIONS)
+        return {topic: LONG_PARTITIONS}
 
     @cached_property
     def scratch_topics(self) -> Topics:
