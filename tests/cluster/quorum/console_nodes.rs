@@ -23,7 +23,7 @@ fn assert_has(page: &str, present: &[&str], absent: &[&str]) {
 
 #[test]
 fn the_pages_follow_nodes_that_stop_and_restart() {
-    let mut cluster = Cluster::start(3, Options::default().expect_node_failures().short_sessions());
+    let mut cluster = Cluster::start(3, Options::default().expect_node_failures());
     let flags = format!("-b {}", cluster[1].bootstrap());
     succeed(&format!(
         "set -e; tidelog topic create t -p 3 -r 3 {flags}

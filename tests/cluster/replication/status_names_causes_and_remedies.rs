@@ -47,7 +47,7 @@ fn each_problem_is_named_and_ends_with_its_remedy() {
     for (node, rack) in [(1, "east"), (2, "north"), (3, "west")] {
         let cells = ["  up  ", rack, env!("CARGO_PKG_VERSION")];
         let is_disk =
-            |line: &str| line.starts_with(&format!("{node:6}  ")) && line.contains(" free ");
+            |line: &str| line.starts_with(&format!("{node:4}  ")) && line.contains(" free ");
         assert!(text.lines().any(is_disk), "{text}");
         assert!(row(node).is_some_and(|row| cells.iter().all(|it| row.contains(it))), "{text}");
     }
