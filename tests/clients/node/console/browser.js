@@ -41,7 +41,7 @@ async function open(path, { tab = page, status = 200 } = {}) {
 
 // Waits for the page to which an action leads, and checks its status.
 async function navigate(action, { tab = page, status = 200 } = {}) {
-  const isPage = (it) => it.request().isNavigationRequest() && it.status() !== 303;
+  const isPage = (it) => it.request().isNavigationRequest() && ![204, 303].includes(it.status());
   const [response] = await Promise.all([tab.waitForResponse(isPage), tab.waitForEvent("load"), action()]);
   assert.equal(response.status(), status, response.url());
 }

@@ -68,7 +68,7 @@ const FORMS = {
     button: "Write the record",
     state: () => values(name),
     applied: ["first"],
-    typo: { partition: "7" },
+    typo: { partition: "x" },
     meanwhile: `tidelog topic delete ${name} --yes`,
     staleStatus: 404,
   }),

@@ -25,13 +25,14 @@ let page;
 
 async function logIn(username, options) {
   page = await openWindow({ httpCredentials: { username, password: "secret" }, ...options });
+  await open("login");
 }
 
-// Opens each page that links lead to, and returns their paths. Each must have the status 200.
-async function crawl(onPage) {
+// Opens each page that links lead to, and returns their paths. All but `refused` must be shown.
+async function crawl(onPage, refused) {
   const paths = new Set([""]);
   for (const path of paths) {
-    await open(path);
+    await open(path, { status: path === refused ? 403 : 200 });
     await onPage(path);
     for (const url of await page.locator("a[href]").evaluateAll((all) => all.map((it) => it.href))) {
       const linked = url.slice(home.length).split(/[?#]/)[0];
@@ -77,10 +78,13 @@ function readNumbers() {
 async function numbersOf(user) {
   const numbers = new Map();
   await logIn(user, { javaScriptEnabled: false });
-  const paths = await crawl(async (path) => {
+  const read = async (path) => {
     for (const [place, text] of await page.evaluate(readNumbers)) numbers.set(`/${path}: ${place}`, text);
     if (user === "operator") assert.doesNotMatch(await page.innerText("main"), /No traffic/, path);
-  });
+  };
+  // Describe on the cluster lists every group. Only a refused request, which the node would audit,
+  // can tell the list that a group's own page is closed.
+  const paths = await crawl(read, user === "operator" ? `groups/${GROUP}` : undefined);
   return { numbers, paths };
 }
 

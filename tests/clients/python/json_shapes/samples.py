@@ -9,8 +9,15 @@ from fnmatch import fnmatchcase
 from . import shape
 from .nodes import Node
 
-# What was deleted on purpose since the release: a pattern of samples, a path, and the reason.
-DELETED: list[tuple[str, str, str]] = []
+# Intended differences from the release: a glob for samples, a regex for paths, and why.
+INTENDED = [
+    ("*alice@*", r".*\.(leaders|replicas)", "the user may not see all partitions"),
+    ("*status $ALICE", r".*\.(leaders|replicas)", "the user may not see all partitions"),
+    ("*alice@/cluster", r"\$\.error", "every user may see the list of nodes"),
+    ("busy: *streams*", r".*\.lag(_at_least)?", "without any commit, the lag is unknown"),
+    ("busy: /groups/waiting", r".*\.lag(_at_least)?", "without any commit, the lag is unknown"),
+    ("outage: /cluster/nodes/3", r".*\.(role|gaps\.\[\])", "the page says that the node is down"),
+]
 # A recording can't know which figures are still to come, so it waits for this long.
 RECORDING_DELAY_SECONDS = 15
 # How long a check waits for missing keys.
@@ -90,8 +97,8 @@ class Samples:
         if not self.shapes.get(name):
             return ["there is no JSON"]
         found = shape.differences((self.expected or {}).get(name, {}), self.shapes[name])
-        deleted = [path for pattern, path, _ in DELETED if fnmatchcase(name, pattern)]
-        return [f"{path} {problem}" for path, problem in found.items() if path not in deleted]
+        intended = "|".join(paths for samples, paths, _ in INTENDED if fnmatchcase(name, samples))
+        return [f"{path} {why}" for path, why in found.items() if not re.fullmatch(intended, path)]
 
 
 def lines_of(text: str) -> list[str]:

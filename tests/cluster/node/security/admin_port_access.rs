@@ -406,7 +406,7 @@ fn the_commands_that_the_console_and_a_tip_suggest_run_as_shown() {
     assert_eq!(status, 400);
     assert!(run_suggested(&refusal).len() > 4 << 20);
 
-    let (code, failure) = closed.command("root", "topic describe absent");
+    let (code, failure) = closed.command("root", "user delete absent --yes");
     assert_eq!(code, 3, "{failure}");
-    assert!(run_suggested(&failure).contains("orders"));
+    assert!(run_suggested(&failure).contains("alice"));
 }
