@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::Serialize;
 use tidelog_admin::{
     advice,
-    advice::suggest,
+    advice::{ConnectionFlags, suggest},
     command_error::{Exit, Failure},
     group::{
         reset::{OffsetChange, ResetPlan, ResetSpec, Target},
@@ -21,7 +21,7 @@ use super::ResetArgs;
 use crate::{
     cluster_connection::connect,
     common_args::Output,
-    connection_flags::{self, for_this_cluster},
+    connection_flags::for_this_cluster,
     output::{self, Align, format_table},
     prompt::confirm,
 };
@@ -89,7 +89,12 @@ async fn apply(cluster: &mut Cluster, args: &ResetArgs, plan: &ResetPlan) -> Res
     let last_reset = plan.apply(cluster, args.skip.is_some()).await?;
     let mut lines = vec![format!("reset the offsets of group {}", printable(&args.group))];
     if let Some(undo) = last_reset.as_ref().and_then(|reset| reset.undo.clone()) {
-        lines.push(format!("to go back: {}", undo.with_flags(&connection_flags::current())));
+        // The user may keep this command for another shell, so it relies on no variable.
+        let flags = ConnectionFlags {
+            servers: args.brokers.bootstrap_servers.clone(),
+            command_config: args.brokers.command_config.as_ref().map(|it| it.display().to_string()),
+        };
+        lines.push(format!("to go back: {}", undo.with_flags(&flags)));
     }
     match args.output {
         Output::Table => output::text(&(lines.join("\n") + "\n"))?,

@@ -109,7 +109,8 @@ fn a_group_without_a_commit_in_every_partition_has_a_lower_bound_everywhere() {
 fn the_age_is_that_of_the_first_unread_record_also_inside_a_batch() {
     let node = Node::start(options());
     run(&node, "tidelog topic create t -p 1 -c compression.type=zstd");
-    let batch = Batch::new(vec![vec![7]; 20]);
+    let mut batch = Batch::new(vec![vec![7]; 20]);
+    batch.timestamp_ms -= MINUTE_MS; // the lists' figures are some seconds old
     let timestamps =
         Vec::from_iter((0..20).map(|it| batch.timestamp_ms - (20 - it) * 10 * MINUTE_MS));
     assert_eq!(node.wire().produce("t", batch.encode_with(&timestamps).freeze()).unwrap(), (0, 0));
