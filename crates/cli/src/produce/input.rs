@@ -323,9 +323,8 @@ impl ParseOptions {
                 (Some(_), None) => Err("--keep-partitions needs a partition number".to_owned()),
                 (Some(count), Some(partition)) if partition as usize >= count => {
                     Err(for_this_cluster(advice![
-                        format!(
-                            "the topic has no partition {partition}: its partition count is {count}. "
-                        ),
+                        format!("the topic has no partition {partition}: "),
+                        format!("its partition count is {count}. "),
                         suggest("topic alter TOPIC --partitions NUMBER"),
                         " adds more"
                     ]))
