@@ -12,11 +12,13 @@
 
 pub mod acl;
 pub mod activity;
+pub mod advice;
 pub mod cluster_facts;
 pub mod command_error;
 pub mod config;
 pub mod connection_errors;
 pub mod consume;
+pub mod figure;
 pub mod group;
 pub mod log_dirs;
 pub mod metadata_level;
@@ -27,6 +29,7 @@ pub mod offset_lookup;
 pub mod produce;
 pub mod quorum;
 pub mod reassignment;
+pub mod rights;
 #[cfg(any(test, feature = "test-fixtures"))]
 pub mod scripted_broker;
 pub mod session;

@@ -146,7 +146,7 @@ enum Encoding {
 fn record_of(form: &Fields) -> Result<NewRecord, PageError> {
     let value = match (form.get("value"), form.is_on("null")) {
         // Browsers send every line break as CR LF.
-        (value, false) => Some(value.replace("\r\n", "\n").into_bytes()),
+        (value, false) => Some(value.replace("\r\n", "\n").into()),
         ("", true) => None,
         (_, true) => {
             return Err(PageError::invalid(
@@ -155,7 +155,7 @@ fn record_of(form: &Fields) -> Result<NewRecord, PageError> {
             ));
         }
     };
-    let key = Some(form.get("key")).filter(|key| !key.is_empty()).map(Vec::from);
+    let key = Some(form.get("key")).filter(|key| !key.is_empty()).map(|key| key.to_owned().into());
     let headers = inputs::pairs(form, "headers", parse_pair)?.into_iter();
     let headers = headers.map(|(name, value)| (name, Some(value.into_bytes()))).collect();
     Ok(NewRecord { key, value, headers, ..NewRecord::default() })

@@ -125,7 +125,9 @@ impl RowStyle<'_> {
                         @let schema_type = excerpt.and_then(|excerpt| excerpt.schema_type);
                         dt { (label) small { (schema_type.unwrap_or_default()) } }
                         dd class=(name) { (field(excerpt)) }
-                        dd.tools { @if let Some(excerpt) = excerpt { (copy_button(name, excerpt)) } }
+                        dd.tools {
+                            @if let Some(excerpt) = excerpt { (copy_button(name, excerpt)) }
+                        }
                     }
                     @if let Some(schema) = excerpt.and_then(|excerpt| excerpt.schema.as_ref()) {
                         dd.schema-link {

@@ -89,7 +89,7 @@ pub(crate) async fn list(visit: &Visit, topic: &str) -> PageResult {
 
 /// Records can be shown even if this request fails.
 async fn rights(visit: &Visit, topic: &str) -> Rights {
-    let Ok(mut session) = visit.session().await else { return Rights::UNKNOWN };
+    let Ok(session) = visit.session().await else { return Rights::UNKNOWN };
     session.topic_rights(topic).await.unwrap_or(Rights::UNKNOWN)
 }
 

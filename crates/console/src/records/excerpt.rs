@@ -109,7 +109,7 @@ impl RecordExcerpt {
 impl Excerpt {
     fn new(field: &Field<'_>, bytes_max: usize) -> Excerpt {
         let cut = |text: &str| text[..text.floor_char_boundary(bytes_max)].to_owned();
-        let (start, length) = match &field.content {
+        let (start, length) = match field.content() {
             Content::Text(text) => (FieldStart::Text(cut(text)), text.len()),
             Content::Json(json) => (FieldStart::Json(cut(json)), json.len()),
             Content::Integer(value) => (FieldStart::Integer(value.to_string()), 0),
@@ -118,7 +118,7 @@ impl Excerpt {
                 (FieldStart::Hex(start.to_vec()), field.bytes.len())
             }
         };
-        let stored_text = match &field.content {
+        let stored_text = match field.content() {
             Content::Json(_) if length.max(field.bytes.len()) > bytes_max => None,
             Content::Json(_) if json::canonical(field.bytes).is_ok() => {
                 String::from_utf8(field.bytes.to_vec()).ok()
