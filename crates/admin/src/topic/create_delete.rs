@@ -7,7 +7,7 @@ use kafka_protocol::messages::{
 };
 use serde::{Serialize, Serializer};
 use tidelog_client::{
-    ClientError, Cluster,
+    ClientError, Cluster, is_authorization_code,
     request_builders::{
         CREATE_TOPICS_VERSION, DELETE_TOPICS_VERSION, NewTopic, create_topic, topic_name,
     },
@@ -38,6 +38,7 @@ const DEFAULT_PARTITIONS_MAX: usize = 100;
 pub struct Created<'a> {
     pub name: &'a str,
     pub is_new: bool,
+    /// Both counts are 0 if the user may not describe the topic.
     pub partitions: usize,
     pub replicas: usize,
 }
@@ -135,10 +136,15 @@ async fn wait_until_ready(
         });
         // The metadata from before the first wait may describe an earlier topic of this name.
         let must_wait = index == 0 || !is_ready;
-        if must_wait && is_new {
-            cluster.wait_for_new_topic(name).await?;
-        } else if must_wait {
-            cluster.wait_for_existing_topic(name).await?;
+        let waited = match (must_wait, is_new) {
+            (true, true) => cluster.wait_for_new_topic(name).await,
+            (true, false) => cluster.wait_for_existing_topic(name).await,
+            (false, _) => Ok(()),
+        };
+        // Create doesn't imply Describe, and the topic exists all the same.
+        let is_hidden = cluster.topic(name).is_some_and(|it| is_authorization_code(it.error_code));
+        if !is_hidden {
+            waited?;
         }
         let listed = cluster.topic(name).map_or(&[][..], |topic| &topic.partitions);
         on_ready(Created {

@@ -45,6 +45,9 @@ pub(super) async fn create(args: &CreateArgs) -> Result<(), Failure> {
     }));
     let print = |Created { name, is_new, partitions, replicas }: Created<'_>| {
         let what = if is_new { "created topic" } else { "found existing topic" };
+        if partitions == 0 {
+            return output::text(&format!("{what} {name}, which this user may not describe\n"));
+        }
         let partitions = count(partitions as u64, "partition");
         let replicas = match factor {
             Some(_) => format!(" and {}", count(replicas as u64, "replica")),

@@ -13,6 +13,7 @@ use tidelog_admin::{
         settings::{Change, Origin, check_one_value_each},
         units::parse_setting,
     },
+    rights::{AclOperation, Rights},
     text::count,
     topic::{alter::Plan, counts::parse_count, create_delete::Deletion, describe::TopicSummary},
 };
@@ -115,7 +116,11 @@ impl Form for CreateForm {
             configs: &configs,
         };
         session.create_topic(&new).await?;
-        Ok(urls::topic(new.name) + "?done=create")
+        let rights = session.topic_rights(new.name).await.unwrap_or(Rights::UNKNOWN);
+        Ok(match rights.allows(AclOperation::Describe) {
+            true => urls::topic(new.name) + "?done=create",
+            false => urls::page("topics?done=create"),
+        })
     }
 
     fn heading(&self, _: &Visit) -> Markup {

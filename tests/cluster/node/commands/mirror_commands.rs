@@ -80,7 +80,7 @@ fn an_operator_sees_the_state_of_a_way_back_and_ends_it_with_the_mirror() {
     run(source, "tidelog topic create orders; tidelog topic create shared");
     run(node, "tidelog mirror create old --yes");
     wait_until("a round completes", NODE_TIMEOUT, || describe(node)["round_age_ms"].is_u64());
-    let advice = ["without a group", "also denies", "keep `tidelog mirror copy-back old -b "];
+    let advice = ["without a group", "also denies", "keep `tidelog mirror copy-back old` running"];
     expect(node, 0, "tidelog mirror promote old --force --yes", &advice);
     let hold = |topic: &str, groups: &str| {
         run(node, &format!("tidelog group reset {GROUP} --create -t {topic} --to 0 --yes"));
@@ -143,7 +143,7 @@ fn create_with_a_moved_group(source: &Node, node: &Node) {
     let preview = ["2 topics with 2 partitions", r"secret|\u{1b}", "silently omits", "--acls"];
     expect(node, 2, create, &preview);
     expect(node, 0, &format!("{create} --dry-run -o json"), &[r#""orders": 1"#]);
-    expect(node, 0, &format!("{create} --yes"), &["`tidelog mirror promote old -b "]);
+    expect(node, 0, &format!("{create} --yes"), &["`tidelog mirror promote old`"]);
     wait_with_backoff("the group commits here", NODE_TIMEOUT, || {
         describe(node)["round_age_ms"].is_u64()
             && commit(&mut node.wire(), NAME, "orders", 2).is_ok_and(|code| code == 0)

@@ -192,6 +192,7 @@ fn a_user_sees_only_the_buttons_and_figures_of_their_rights() {
         assert!(has_link(), "{link}");
     }
     assert_eq!(console.post("new-topic", "name=shop.orders").0, 303);
+    check_all(&node, &[("topic create shop.carts", 0, "created topic shop.carts, which")]);
 
     operator.succeed(&["tidelog user create app --generate; tidelog user create root --generate"]);
     grant("describe --cluster");
