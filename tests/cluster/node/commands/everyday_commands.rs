@@ -101,7 +101,7 @@ fn settings_take_units_and_previews_are_one_json_object() {
     run(&node, "tidelog topic create t -p 1 -c retention.ms=2d; seq 3 | tidelog produce t");
     let change = json!({
         "key": "retention.bytes", "old": "-1 (default)", "new": "10737418240 (topic)",
-        "topics": ["t"],
+        "old_readable": "unlimited (default)", "new_readable": "10 GiB (topic)", "topics": ["t"],
     });
     for (flags, changes) in
         [("--dry-run", json!([change])), ("-y", json!([change])), ("-y", json!([]))]
