@@ -62,7 +62,7 @@ fn a_transaction_that_blocks_readers_is_named_and_aborted() {
     assert!(printed.starts_with(ID), "an unknown id hides no other: {printed}");
     assert_eq!((error.as_str(), exit), ("tidelog: there is no transactional id nope\n", 3));
     let named = "blocks read_committed consumers of orders-0\n    fix  if its producer is gone, \
-                 abort the transaction\n    run  tidelog transaction abort 'billing $(7)' -b ";
+                 abort the transaction\n    run  tidelog transaction abort 'billing $(7)'\n";
     wait_with_backoff("status names the transaction", CLUSTER_TIMEOUT, || {
         unwrapped(&run(&cluster, &["status"]).0).contains(named)
     });

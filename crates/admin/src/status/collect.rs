@@ -283,7 +283,9 @@ impl Checks {
                     true => self.last_rebalances(&stall.group_id, age_max).await,
                     false => Vec::new(), // the later ones are only counted
                 };
-                self.facts.stuck_groups.push(StuckGroup { stall, member, rebalances });
+                let is_share_group = group.kind == crate::group::share::SHARE;
+                let stuck = StuckGroup { stall, member, is_share_group, rebalances };
+                self.facts.stuck_groups.push(stuck);
             }
         }
     }

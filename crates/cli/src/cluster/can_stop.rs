@@ -110,16 +110,15 @@ impl Objection {
     }
 }
 
-impl Remedy {
-    fn run(command: SuggestedCommand) -> Remedy {
-        Remedy::Command(command.with_flags(&connection_flags::current()))
-    }
-}
-
 pub(crate) async fn run(args: &CanStopArgs) -> Result<(), Failure> {
     let check = async || {
         let facts = collect_stop_facts(args).await?;
-        let objections = objections(&facts);
+        let mut objections = objections(&facts);
+        for objection in &mut objections {
+            if let Some(Remedy::Command(command)) = &mut objection.remedy {
+                *command = command.clone().with_flags(&connection_flags::current());
+            }
+        }
         let nodes = Vec::from_iter(facts.stopping);
         let node = if let [node] = nodes[..] { Some(node) } else { None };
         Ok(Verdict { node, nodes, can_stop: objections.is_empty(), objections })
@@ -386,7 +385,7 @@ fn fewer_nodes(facts: &StopFacts, partitions: &[&PartitionFacts]) -> Remedy {
         })
     };
     match racks.are_enough() && partitions.iter().all(is_repairable) {
-        true => Remedy::run(suggest("cluster rebalance")),
+        true => Remedy::Command(suggest("cluster rebalance")),
         false => Remedy::Advice(FEWER_NODES.to_owned()),
     }
 }
@@ -437,7 +436,7 @@ fn more_replicas(facts: &StopFacts, partitions: &[&PartitionFacts]) -> Option<Re
     let is_enough =
         |factor: &usize| factor - racks.most_replicas_on(&stopping, *factor) >= min_isr(*factor);
     Some(match (nodes.len().min(3)..=nodes.len()).find(is_enough) {
-        Some(factor) => Remedy::run(more_replicas_command(topics, factor, nodes.len())),
+        Some(factor) => Remedy::Command(more_replicas_command(topics, factor, nodes.len())),
         None => Remedy::Advice(FEWER_NODES.to_owned()),
     })
 }

@@ -47,15 +47,16 @@ pub struct StatusArgs {
 }
 
 pub(crate) async fn run(args: &StatusArgs) -> Result<(), Failure> {
+    let to_text = |status: &StatusReport| render::to_text(status, &connection_flags::current());
     let check = async || Box::pin(collect_status(args)).await;
     if args.watch {
-        return watch::repeat(async || Ok(render::to_text(&check().await?))).await;
+        return watch::repeat(async || Ok(to_text(&check().await?))).await;
     }
     let first_problem = |status: &StatusReport| status.problems.first().cloned();
     let status = args.wait.until(check, first_problem).await?;
     match args.output {
         Output::Json => output::json(&status)?,
-        Output::Table => output::text(&render::to_text(&status))?,
+        Output::Table => output::text(&to_text(&status))?,
     }
     first_problem(&status).map_or(Ok(()), |_| Err(Failure::Silent(Exit::Unhealthy)))
 }

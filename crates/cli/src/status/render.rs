@@ -5,7 +5,7 @@ use std::time::Duration;
 use dialoguer::console::measure_text_width;
 use tidelog_admin::{
     advice,
-    advice::suggest,
+    advice::{ConnectionFlags, suggest},
     cluster_facts::{PartitionCount, node_list},
     figure::Figure,
     group::list::GroupRow,
@@ -17,10 +17,7 @@ use tidelog_admin::{
     text::{NONE, bytes, count, printable},
 };
 
-use crate::{
-    connection_flags::for_this_cluster,
-    output::{self, Align, format_table},
-};
+use crate::output::{self, Align, format_table};
 
 /// The maximum number of groups shown; those with the highest lag come first.
 const GROUPS_MAX: usize = 10;
@@ -29,7 +26,7 @@ const LINE_WIDTH_MAX: usize = 80;
 /// The width of the labels in front of findings and summary lines.
 const LABEL_WIDTH: usize = 9;
 
-pub(super) fn to_text(status: &StatusReport) -> String {
+pub(super) fn to_text(status: &StatusReport, flags: &ConnectionFlags) -> String {
     let server = printable(&status.server);
     let headline = match status.problems.len() {
         0 => format!("{server} is healthy\n"),
@@ -38,7 +35,7 @@ pub(super) fn to_text(status: &StatusReport) -> String {
     let findings = status.findings.iter().map(finding_text);
     let sections =
         [headline, node_table(status), storage_table(status)].into_iter().chain(findings);
-    Vec::from_iter(sections.chain([summary(status)]).chain(lag_table(status))).join("\n")
+    Vec::from_iter(sections.chain([summary(status, flags)]).chain(lag_table(status))).join("\n")
 }
 
 fn node_table(status: &StatusReport) -> String {
@@ -84,7 +81,7 @@ fn storage_table(status: &StatusReport) -> String {
     format_table(&columns, status.brokers.iter().map(cells))
 }
 
-fn summary(status: &StatusReport) -> String {
+fn summary(status: &StatusReport, flags: &ConnectionFlags) -> String {
     let nodes = status.nodes();
     let responding = nodes.iter().filter(|node| node.responds).count();
     let mut text = labelled("nodes", &format!("{responding} of {} responding", nodes.len()));
@@ -94,7 +91,7 @@ fn summary(status: &StatusReport) -> String {
             "; once all nodes are upgraded, run ",
             suggest("cluster finalize-upgrade")
         ];
-        text += &labelled("level", &for_this_cluster(advice));
+        text += &labelled("level", &advice.with_flags(flags).to_string());
     }
     let scope =
         if status.hides_topics { "; counting only what this user may describe" } else { "" };
@@ -103,7 +100,7 @@ fn summary(status: &StatusReport) -> String {
     if status.moving_partitions != PartitionCount::default() {
         let moving = status.moving_partitions.to_string();
         let advice = advice![moving, "; ", suggest("cluster moves"), " shows the progress"];
-        text += &labelled("moves", &for_this_cluster(advice));
+        text += &labelled("moves", &advice.with_flags(flags).to_string());
     }
     text.extend(status.backups.map(|backups| match backups.age_seconds {
         Some(seconds) => {
@@ -196,7 +193,6 @@ mod tests {
     use tidelog_protocol::extensions::problem_kinds::ProblemKind;
 
     use tidelog_admin::{
-        advice::ConnectionFlags,
         cluster_facts::{
             PartitionFacts,
             examples::{partition, three_nodes},
@@ -214,7 +210,8 @@ mod tests {
     fn text_of(facts: StatusFacts, finalized: i16, unchecked: Vec<String>) -> String {
         let (findings, level) = (diagnose(&facts), Some(Level { finalized, supported: 3 }));
         let status = Status { facts, findings, level, unchecked, ..Status::default() };
-        to_text(&status.into_report(&ConnectionFlags::default()))
+        let flags = ConnectionFlags::default();
+        to_text(&status.into_report(&flags), &flags)
     }
 
     #[test]

@@ -97,6 +97,8 @@ pub struct StuckGroup {
     pub stall: StalledGroup,
     /// The member that has the partition, or `None` during a rebalance.
     pub member: Option<String>,
+    /// A share group can't be reset while it runs.
+    pub is_share_group: bool,
     /// Descriptions of the rebalances that may explain the stall, the newest first.
     pub rebalances: Vec<String>,
 }
@@ -263,7 +265,7 @@ fn unready_group(name: &str, reason: &str) -> Finding {
         .with_command(suggest("group describe").operand(name))
 }
 
-fn stuck_group(StuckGroup { stall, member, rebalances }: &StuckGroup) -> Finding {
+fn stuck_group(StuckGroup { stall, member, is_share_group, rebalances }: &StuckGroup) -> Finding {
     let StalledGroup { group_id, topic, partition, offset, duration } = stall;
     let (offset, duration_text) = (offset.0, show_age(*duration));
     let mut text = format!(
@@ -279,6 +281,12 @@ fn stuck_group(StuckGroup { stall, member, rebalances }: &StuckGroup) -> Finding
             text,
             "the group is rebalancing: find the member that keeps joining or leaving, and restart \
              it",
+        )
+        .with_command(suggest("group describe").operand(group_id)),
+        Some(member) if *is_share_group => Finding::new(
+            Kind::GroupStuck,
+            text,
+            format!("read the logs of its consumers, such as {member}, and restart the stuck ones"),
         )
         .with_command(suggest("group describe").operand(group_id)),
         Some(member) => Finding::new(

@@ -490,7 +490,8 @@ fn stall_group(facts: &mut StatusFacts, duration: Duration, member: Option<&str>
     let (group_id, topic) = ("-a b".to_owned(), "t".to_owned());
     let stall = StalledGroup { group_id, topic, partition: 0, offset: Offset(7), duration };
     let rebalances = vec!["12:00: session expired, app at host".to_owned()];
-    facts.stuck_groups.push(StuckGroup { stall, member: member.map(str::to_owned), rebalances });
+    let member = member.map(str::to_owned);
+    facts.stuck_groups.push(StuckGroup { stall, member, is_share_group: false, rebalances });
 }
 
 #[test]
