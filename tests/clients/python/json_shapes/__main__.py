@@ -1,5 +1,6 @@
 """python -m json_shapes check|record BINARY SHAPES PORT.."""
 
+import os
 import re
 import subprocess
 import sys
@@ -28,7 +29,8 @@ def main() -> None:
     samples = Samples(None if mode == "record" else shape.from_text(file.read_text()))
     with tempfile.TemporaryDirectory(prefix="tidelog-json-") as home, ExitStack() as cleanup:
         Path(home, "tidelog").symlink_to(binary)
-        Scenario(Path(home), map(int, sys.argv[4:]), samples, cleanup).run()
+        scenario = Scenario(Path(home), map(int, sys.argv[4:]), samples, cleanup)
+        scenario.run()
     commands = list(commands_with_json(binary, []))
     assert "topic list" in commands, "the help's format has changed"
     problems = samples.problems()
@@ -38,7 +40,9 @@ def main() -> None:
     if mode == "record":
         file.write_text(shape.to_text(dict(sorted(samples.shapes.items()))))
     print("\n".join(problems) or f"{len(samples.shapes)} samples of {len(commands)} commands")
-    sys.exit(bool(problems))
+    sys.stdout.flush()
+    # The destructors of the scenario's clients would wait for the nodes, which are gone.
+    os._exit(bool(problems))
 
 
 main()
