@@ -7,8 +7,10 @@ use tidelog_protocol::extensions::mirror::AT_SOURCE;
 
 use crate::text::{printable, shell_flag, shell_word};
 
-/// The commands in a node's text that connect to no broker, or that are meant for another user.
-const WITHOUT_FLAGS: [&str; 3] = ["wal ", "raft lead-alone", "acl why"];
+/// The commands in a node's text that connect to no broker.
+const WITHOUT_FLAGS: [&str; 2] = ["wal ", "raft lead-alone"];
+/// The manual's name for an administrator's login file.
+const ADMINISTRATOR_FILE: &str = "admin.properties";
 
 /// The flags with which a command reaches a cluster. It omits what the environment supplies.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
@@ -38,6 +40,8 @@ enum Target {
     ThisCluster,
     /// One node of this cluster, which the arguments name.
     Node,
+    /// This cluster, with an administrator's login in place of the user's.
+    Administrator,
     /// Nothing, or what the arguments name.
     Elsewhere,
 }
@@ -98,7 +102,14 @@ impl SuggestedCommand {
         self.words(format!("-b {}", shell_word(address)))
     }
 
-    /// Marks a command that works offline, or on another cluster, or that another user runs.
+    /// Marks a command that an administrator runs for the user.
+    #[must_use]
+    pub fn for_administrator(mut self) -> SuggestedCommand {
+        self.target = Target::Administrator;
+        self
+    }
+
+    /// Marks a command that works offline, or on another cluster.
     #[must_use]
     pub fn without_flags(mut self) -> SuggestedCommand {
         self.target = Target::Elsewhere;
@@ -111,6 +122,10 @@ impl SuggestedCommand {
         self.flags = match self.target {
             Target::ThisCluster => flags.clone(),
             Target::Node => ConnectionFlags { servers: Vec::new(), ..flags.clone() },
+            Target::Administrator => ConnectionFlags {
+                servers: flags.servers.clone(),
+                command_config: flags.command_config.as_ref().map(|_| ADMINISTRATOR_FILE.into()),
+            },
             Target::Elsewhere => ConnectionFlags::default(),
         };
         self
@@ -122,6 +137,8 @@ impl SuggestedCommand {
         let mut command = suggest(line);
         if line.ends_with(" --help") || WITHOUT_FLAGS.iter().any(|start| line.starts_with(start)) {
             command.target = Target::Elsewhere;
+        } else if line == "acl why" {
+            command.target = Target::Administrator;
         } else if line.contains(" -b ") {
             command.target = Target::Node;
         }
@@ -282,6 +299,10 @@ mod tests {
             (reset("a`b"), "tidelog group reset 'a`b' --to=-1hFLAGS"),
             (reset("-x"), "tidelog group reset --to=-1hFLAGS -- -x"),
             (suggest("wal verify").without_flags(), "tidelog wal verify"),
+            (
+                SuggestedCommand::of_node("acl why"),
+                "tidelog acl why -b a:1,'[::1]:2' --command-config admin.properties",
+            ),
             (suggest("status").at_node("b:2"), "tidelog status -b b:2 --command-config 'my file'"),
         ] {
             assert_eq!(command.with_flags(&flags()).to_string(), expected.replace("FLAGS", FLAGS));
@@ -299,7 +320,7 @@ mod tests {
     fn the_commands_of_a_node_get_flags_if_they_reach_this_cluster() {
         for expected in [
             "run `tidelog topic alter t --replicas 2FLAGS`, or `tidelog statusFLAGS`.",
-            "`tidelog wal verify`, `tidelog acl why`, `tidelog cluster --help`, `tidelog`",
+            "`tidelog wal verify`, `tidelog cluster --help`, `tidelog`",
             "`tidelog status",
             "delete them at the source with `tidelog topic trim`",
         ] {

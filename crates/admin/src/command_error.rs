@@ -1,6 +1,6 @@
 //! The error type of all commands: a message for the user and an exit code.
 
-use std::{fmt, io};
+use std::{fmt, io, mem};
 
 use tidelog_client::{MISSING_RIGHT_REMEDY, is_authorization_code};
 use tidelog_types::ErrorCode;
@@ -53,15 +53,26 @@ pub enum Failure {
     BrokenPipe,
     /// Exit with this code and print nothing more.
     Silent(Exit),
-    /// An error message, with an optional tip on how to fix the problem.
+    /// An error message, with an optional tip on how to fix the problem. If it quotes a node, the
+    /// commands in that node's text still lack their flags.
     #[allow(missing_docs, reason = "the variant describes its fields")]
-    Message { exit: Exit, message: String, tip: Option<Advice> },
+    Message { exit: Exit, message: String, tip: Option<Advice>, quotes_node: bool },
 }
 
 impl Failure {
     /// Builds a failure without a tip.
     pub fn new(exit: Exit, message: impl Into<String>) -> Failure {
-        Failure::Message { exit, message: printable(&message.into()), tip: None }
+        Failure::Message {
+            exit,
+            message: printable(&message.into()),
+            tip: None,
+            quotes_node: false,
+        }
+    }
+
+    /// Builds a failure from a node's text, which may suggest commands.
+    pub fn of_node(exit: Exit, message: &str) -> Failure {
+        Failure::Message { exit, message: printable(message), tip: None, quotes_node: true }
     }
 
     /// Builds a failure from a Kafka error code. Prefers the broker's error message, which is more
@@ -73,7 +84,8 @@ impl Failure {
     ) -> Failure {
         let message = format!("{context}: {}", explain(code, broker_message));
         if is_authorization_code(code) {
-            return Failure::new(Exit::Refused, message).tip(MISSING_RIGHT_REMEDY);
+            let remedy = Advice::of_node(MISSING_RIGHT_REMEDY);
+            return Failure::of_node(Exit::Refused, &message).tip(remedy);
         }
         let exit = match ErrorCode::from_wire(code) {
             Some(ErrorCode::UnknownTopicOrPartition | ErrorCode::GroupIdNotFound) => Exit::NotFound,
@@ -81,22 +93,19 @@ impl Failure {
             Some(code) if code.is_retriable() => Exit::Retriable,
             _ => Exit::Failed,
         };
-        Failure::new(exit, message)
+        Failure::of_node(exit, &message)
     }
 
     /// Sets the tip that tells the user what to do. A refusal keeps its remedy as a first tip.
-    pub fn tip(self, advice: impl Into<Advice>) -> Failure {
-        let advice = advice.into().printable();
-        match self {
-            Failure::Message { exit: exit @ Exit::Refused, message, tip: Some(remedy) } => {
-                let tip = Some(advice![remedy, "\n  tip: ", advice]);
-                Failure::Message { exit, message, tip }
-            }
-            Failure::Message { exit, message, .. } => {
-                Failure::Message { exit, message, tip: Some(advice) }
-            }
-            other => other,
+    pub fn tip(mut self, advice: impl Into<Advice>) -> Failure {
+        if let Failure::Message { exit, tip, .. } = &mut self {
+            let advice = advice.into().printable();
+            *tip = Some(match tip.take() {
+                Some(remedy) if *exit == Exit::Refused => advice![remedy, "\n  tip: ", advice],
+                _ => advice,
+            });
         }
+        self
     }
 
     /// Appends another suggestion to the tip.
@@ -108,10 +117,13 @@ impl Failure {
         self
     }
 
-    /// Makes the commands in the tip reach the cluster.
+    /// Makes the suggested commands reach the cluster.
     pub fn with_flags(mut self, flags: &ConnectionFlags) -> Failure {
-        if let Failure::Message { tip, .. } = &mut self {
+        if let Failure::Message { message, tip, quotes_node, .. } = &mut self {
             *tip = tip.take().map(|tip| tip.with_flags(flags));
+            if mem::take(quotes_node) {
+                *message = Advice::of_node(message).with_flags(flags).to_string();
+            }
         }
         self
     }
@@ -182,6 +194,16 @@ mod tests {
         let failure = Failure::new(Exit::Failed, name).context(name).detail(name);
         let text = failure.tip(name).append_tip(name).to_string();
         assert_eq!(text.replace(r"a\n\u{1b}", "N"), "tidelog: N: N\n  N\n  tip: N N\n");
+    }
+
+    #[test]
+    fn only_a_nodes_message_has_commands_that_get_flags() {
+        let flags = ConnectionFlags { servers: vec!["a:1".to_owned()], command_config: None };
+        let text = "see `tidelog status`";
+        let shown = |failure: Failure| failure.with_flags(&flags).with_flags(&flags).to_string();
+        let of_node = shown(Failure::of_node(Exit::Failed, text));
+        assert_eq!(of_node, "tidelog: see `tidelog status -b a:1`\n");
+        assert_eq!(shown(Failure::new(Exit::Failed, text)), format!("tidelog: {text}\n"));
     }
 
     #[test]

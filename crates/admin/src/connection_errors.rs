@@ -68,13 +68,11 @@ impl From<ClusterError> for Failure {
 
 impl Failure {
     /// Prefixes the message with the server, or other context, that the error concerns.
-    pub fn context(self, server: &str) -> Failure {
-        match self {
-            Failure::Message { exit, message, tip } => {
-                Failure::Message { exit, message: format!("{}: {message}", printable(server)), tip }
-            }
-            other => other,
+    pub fn context(mut self, server: &str) -> Failure {
+        if let Failure::Message { message, .. } = &mut self {
+            *message = format!("{}: {message}", printable(server));
         }
+        self
     }
 }
 

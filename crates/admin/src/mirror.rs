@@ -61,7 +61,7 @@ pub async fn send(
     let carrier = DescribeClusterRequest::default().with_unknown_tagged_fields(fields);
     let response = cluster.send(&carrier, version).await?;
     let (context, message) = (failure_context(request), response.error_message.as_deref());
-    let own = |exit| Failure::new(exit, format!("{context}: {}", message.unwrap_or_default()));
+    let own = |exit| Failure::of_node(exit, &format!("{context}: {}", message.unwrap_or_default()));
     match ErrorCode::from_wire(response.error_code) {
         Some(ErrorCode::None) => {
             Ok(response.unknown_tagged_fields.get(&TAG).and_then(|json| decode(json)))

@@ -1,6 +1,6 @@
 //! Turns a page, a finished change or an error into a response, as HTML or as JSON.
 
-use std::fmt::Display;
+use std::{fmt::Display, mem};
 
 use axum::{
     http::{HeaderValue, StatusCode, header},
@@ -70,6 +70,9 @@ pub(crate) struct PageError {
     pub status: StatusCode,
     message: String,
     tip: Advice,
+    /// Whether the message is a node's, whose commands still lack their flags.
+    #[serde(skip)]
+    quotes_node: bool,
 }
 
 /// The data of one part of a page, or an error in its place, so that the others are still shown.
@@ -110,7 +113,7 @@ impl PageError {
         message: impl Into<String>,
         tip: impl Into<Advice>,
     ) -> PageError {
-        PageError { status, message: message.into(), tip: tip.into() }
+        PageError { status, message: message.into(), tip: tip.into(), quotes_node: false }
     }
 
     pub fn invalid(field: &str, why: impl Display) -> PageError {
@@ -138,9 +141,13 @@ impl PageError {
         self
     }
 
-    /// Gives the tip's commands the flags with which they reach this cluster.
+    /// Gives the suggested commands the flags with which they reach this cluster.
     pub fn for_user(mut self, visit: &Visit) -> PageError {
-        self.tip = self.tip.with_flags(&visit.connection_flags());
+        let flags = visit.connection_flags();
+        self.tip = self.tip.with_flags(&flags);
+        if mem::take(&mut self.quotes_node) {
+            self.message = Advice::of_node(&self.message).with_flags(&flags).to_string();
+        }
         self
     }
 
@@ -185,7 +192,7 @@ impl PageError {
 
 impl From<Failure> for PageError {
     fn from(failure: Failure) -> PageError {
-        let Failure::Message { exit, message, tip } = failure else {
+        let Failure::Message { exit, message, tip, quotes_node } = failure else {
             return PageError::new(StatusCode::INTERNAL_SERVER_ERROR, "the query has failed", "");
         };
         let (status, default_tip) = match exit {
@@ -196,7 +203,7 @@ impl From<Failure> for PageError {
                 (StatusCode::SERVICE_UNAVAILABLE, "the overview names the nodes that are down")
             }
         };
-        PageError::new(status, message, tip.unwrap_or_else(|| default_tip.into()))
+        PageError { status, message, tip: tip.unwrap_or_else(|| default_tip.into()), quotes_node }
     }
 }
 

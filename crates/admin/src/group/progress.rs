@@ -29,6 +29,8 @@ use crate::{
 
 /// The most assigned partitions that the console describes. A client may invent any number.
 const CONSOLE_PARTITIONS_MAX: usize = 20_000;
+/// A coordinator omits the offsets in topics that the user may not describe.
+const NO_COMMIT: &str = "nothing committed yet in a topic that this user may see";
 
 /// The result of `tidelog group describe` for one group.
 #[derive(Debug, Serialize)]
@@ -227,7 +229,7 @@ fn partition_rows(facts: &GroupFacts, logs: &Logs) -> Vec<PartitionRow> {
 fn lag_notes(facts: &GroupFacts, rows: &[PartitionRow], logs: &Logs) -> Vec<String> {
     let mut notes = Vec::new();
     if rows.is_empty() {
-        notes.push("nothing committed yet".to_owned());
+        notes.push(NO_COMMIT.to_owned());
     }
     let names = Vec::from_iter(rows.iter().filter(|it| it.lacks_commit()).map(PartitionRow::name));
     if !names.is_empty() {
@@ -314,7 +316,7 @@ mod tests {
             ),
             (vec![behind, (Some(3), None)], AtLeast(2), AtLeast(90), Some(no_leader)),
             (vec![(None, Some(0..9))], Unknown, Unknown, Some(no_commit("t-0"))),
-            (vec![], Unknown, Unknown, Some("nothing committed yet".to_owned())),
+            (vec![], Unknown, Unknown, Some(NO_COMMIT.to_owned())),
         ] {
             let progress = describe(&partitions);
             assert_eq!(progress.lag, GroupLag { records, seconds }, "{partitions:?}");

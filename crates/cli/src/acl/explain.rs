@@ -251,7 +251,7 @@ fn to_report(response: &DescribeAclsResponse) -> Result<AuthorizerReport, Failur
         // The usual tip would suggest this very command.
         Err(Failure::Message { exit: exit @ Exit::Refused, message, .. }) => {
             let tip = Some("run the command as a user who has Describe on the cluster".into());
-            return Err(Failure::Message { exit, message, tip });
+            return Err(Failure::Message { exit, message, tip, quotes_node: true });
         }
         checked => checked?,
     }

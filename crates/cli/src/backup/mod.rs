@@ -231,7 +231,7 @@ async fn call(cluster: &Cluster, request: &BackupRequest) -> Result<BackupReport
     let request = DescribeClusterRequest::default().with_unknown_tagged_fields(fields);
     let response = cluster.send(&request, 0).await?;
     let message = response.error_message.as_deref();
-    let own = |exit| Failure::new(exit, format!("{context}: {}", message.unwrap_or_default()));
+    let own = |exit| Failure::of_node(exit, &format!("{context}: {}", message.unwrap_or_default()));
     match ErrorCode::from_wire(response.error_code) {
         Some(ErrorCode::None) => {}
         Some(ErrorCode::ResourceNotFound) => return Err(own(Exit::NotFound)),

@@ -278,13 +278,16 @@ async fn follow(
                     .or(Some((began_at, progress.remaining_bytes)))
                     .filter(|_| progress.is_damaged);
                 if stalled.is_some_and(|(since, _)| since.elapsed() >= DAMAGE_TIMEOUT) {
-                    return Err(Failure::new(Exit::Failed, progress.error.unwrap_or_default())
-                        .tip(advice![
-                            "put an intact copy of the object into the remote store, or run the \
+                    return Err(Failure::of_node(
+                        Exit::Failed,
+                        &progress.error.unwrap_or_default(),
+                    )
+                    .tip(advice![
+                        "put an intact copy of the object into the remote store, or run the \
                              command again with --skip-damaged to restore what is intact. ",
-                            suggest("backup cancel"),
-                            " ends the restore"
-                        ]));
+                        suggest("backup cancel"),
+                        " ends the restore"
+                    ]));
                 }
                 let loaded =
                     point.bytes.saturating_sub(progress.remaining_bytes.unwrap_or(u64::MAX));

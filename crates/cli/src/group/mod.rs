@@ -200,7 +200,10 @@ async fn list(args: &ListArgs) -> Result<(), Failure> {
         Output::Json => output::json(&groups)?,
         Output::Table if !groups.is_empty() => print_table(&groups)?,
         Output::Table if gaps.is_empty() => {
-            output::note("no group yet: one appears when its first member joins or commits");
+            output::note(
+                "no group yet that this user may see: one appears when its first member joins or \
+                 commits",
+            );
         }
         Output::Table => {}
     }

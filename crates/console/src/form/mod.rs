@@ -2,8 +2,8 @@
 //!
 //! * What is applied is what the user saw. The page carries digests of its inputs and of what it
 //!   promised; after an edit or a change in the cluster, the user gets a new preview.
-//! * A form takes effect once. The page carries a token, and a repeated request gets the first
-//!   one's result.
+//! * A form takes effect once. The page carries a token: a double click gets the first click's
+//!   result, and a form that is sent again later needs a new confirmation.
 //! * A refused form keeps its input.
 //!
 //! A script may leave out the digests and the token.
@@ -11,14 +11,17 @@
 mod once;
 mod seen;
 
-use std::hash::Hash;
+use std::{hash::Hash, time::Instant};
 
 use axum::{http::StatusCode, response::IntoResponse as _};
 use maud::{Markup, html};
 use serde::Serialize;
 
 pub(crate) use self::once::Submissions;
-use self::seen::{Seen, digest};
+use self::{
+    once::{Attempt, Repetition},
+    seen::{Seen, digest},
+};
 use crate::{
     html::inputs::hidden,
     page::{PageError, PageResult, Refresh, error_box, redirect, show},
@@ -111,7 +114,7 @@ enum Step<P> {
 }
 
 /// Shows a form, or previews or applies what the user has submitted. `load` reads the page's facts;
-/// it doesn't run for a request that repeats an applied one.
+/// it doesn't run for the second click on a form that was applied.
 pub(crate) async fn serve<F: Form>(
     visit: &Visit,
     title: &str,
@@ -121,26 +124,35 @@ pub(crate) async fn serve<F: Form>(
         return respond(visit, title, load().await?, None, None);
     };
     check_names::<F>(fields)?;
+    let arrived = Instant::now();
     let submission = visit.limits.submissions.find(visit, fields.get(TOKEN));
-    let mut result = submission.lock().await;
-    if let Some(Ok(url)) = &*result {
+    let mut attempt = submission.lock().await;
+    let earlier = attempt.as_ref().map(|it| (it.compare(digest(fields), arrived), &it.result));
+    if let Some((Repetition::DoubleClick, Ok(url))) = earlier {
         return redirect(visit, url);
     }
     let form = match load().await {
         Ok(form) => form,
         Err(error) => return Ok(error.respond_with(visit, try_again(visit, fields))),
     };
-    // A change that has failed may still take effect, so the repeated request doesn't try again.
-    if let Some(Err(error)) = &*result {
-        return respond(visit, title, form, None, Some(error.clone()));
-    }
-    let preview = match next_step(&form, visit, fields).await {
+    let step = match earlier {
+        Some((Repetition::DoubleClick, Err(error))) => {
+            Step::Show { preview: None, error: Some(error.clone()) }
+        }
+        Some((Repetition::Resent, _)) => {
+            refuse(&form, visit, fields, "this form was already sent").await
+        }
+        _ => next_step(&form, visit, fields).await,
+    };
+    let preview = match step {
         Step::Apply(preview) => preview,
         Step::Show { preview, error } => return respond(visit, title, form, preview, error),
     };
     let advice = "Your change may still take effect, so check before you repeat it";
     let applied = form.apply(visit, fields, &preview).await;
-    match result.insert(applied.map_err(|error| error.if_unavailable(advice))) {
+    let result = applied.map_err(|error| error.if_unavailable(advice));
+    match &attempt.insert(Attempt { fields: digest(fields), result, ended: Instant::now() }).result
+    {
         Ok(url) => redirect(visit, url),
         Err(error) => respond(visit, title, form, Some(preview), Some(error.clone())),
     }
@@ -164,41 +176,37 @@ fn check_names<F: Form>(fields: &Fields) -> Result<(), PageError> {
 }
 
 async fn next_step<F: Form>(form: &F, visit: &Visit, fields: &Fields) -> Step<F::Preview> {
-    // A new preview has the inputs alone, without what an earlier one has fixed.
-    let inputs = fields.only(F::INPUTS);
     let failed = |error| Step::Show { preview: None, error: Some(error) };
     if F::HAS_PREVIEW && !fields.is_on(CONFIRM) {
-        return match form.preview(visit, &inputs).await {
+        return match form.preview(visit, &fields.only(F::INPUTS)).await {
             Ok(preview) if F::applies_at_once(&preview) => Step::Apply(preview),
             Ok(preview) => Step::Show { preview: Some(preview), error: None },
             Err(error) => failed(error),
         };
     }
     let seen = Seen::parse(fields.get(SEEN));
-    let is_edited =
-        seen.is_some_and(|it| F::HAS_PREVIEW && it.inputs != inputs_digest::<F>(fields));
-    let why = if is_edited {
-        "the form was edited after its preview"
-    } else {
-        match form.preview(visit, fields).await {
-            Ok(preview)
-                if seen.is_none_or(|it| it.cluster == cluster_digest(form, Some(&preview))) =>
-            {
-                return Step::Apply(preview);
-            }
-            Ok(_) => "the cluster has changed since this page was shown",
-            Err(error) => return failed(error),
-        }
-    };
-    match form.preview(visit, &inputs).await {
-        Ok(preview) => Step::Show { preview: Some(preview), error: Some(stale(why)) },
-        Err(error) => failed(error),
+    if seen.is_some_and(|seen| F::HAS_PREVIEW && seen.inputs != inputs_digest::<F>(fields)) {
+        return refuse(form, visit, fields, "the form was edited after its preview").await;
     }
+    let preview = match form.preview(visit, fields).await {
+        Ok(preview) => preview,
+        Err(error) => return failed(error),
+    };
+    if seen.is_some_and(|seen| seen.cluster != cluster_digest(form, Some(&preview))) {
+        let why = "the cluster has changed since this page was shown";
+        return refuse(form, visit, fields, why).await;
+    }
+    Step::Apply(preview)
 }
 
-fn stale(why: &str) -> PageError {
+/// Changes nothing, and previews the inputs anew, without what the earlier preview has fixed.
+async fn refuse<F: Form>(form: &F, visit: &Visit, fields: &Fields, why: &str) -> Step<F::Preview> {
     let tip = "read what the form would do now, and confirm again";
-    PageError::new(StatusCode::CONFLICT, format!("nothing was changed: {why}"), tip)
+    let error = PageError::new(StatusCode::CONFLICT, format!("nothing was changed: {why}"), tip);
+    match form.preview(visit, &fields.only(F::INPUTS)).await {
+        Ok(preview) => Step::Show { preview: Some(preview), error: Some(error) },
+        Err(error) => Step::Show { preview: None, error: Some(error) },
+    }
 }
 
 fn inputs_digest<F: Form>(fields: &Fields) -> u64 {

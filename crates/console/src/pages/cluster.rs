@@ -273,7 +273,7 @@ pub(crate) async fn quorum_and_moves(visit: &Visit) -> PageResult {
             }
             div.columns {
                 (data.quorum.render(visit, |quorum| QUORUM.render(visit, &quorum.members)))
-                (charts::section(visit, "Metadata reads", &CHARTS, &data.traffic, no_chart(true)))
+                (charts::section(visit, "Metadata reads", &CHARTS, &data.traffic, no_chart(visit, true)))
             }
             (data.reassignments.render(visit, |moves| moves_view(visit, moves)))
         }
@@ -318,7 +318,7 @@ pub(crate) async fn clients(visit: &Visit) -> PageResult {
     let query = ActivityQuery { clients: true, ..ActivityQuery::default() };
     let activity = visit.session().await?.activity(&query).await?;
     if !activity.may_describe_cluster() {
-        return Err(refusal());
+        return Err(refusal(visit));
     }
     let mut gaps = gaps(&activity);
     for (node, report) in &activity.reports {
@@ -370,7 +370,7 @@ pub(crate) async fn transactions(visit: &Visit) -> PageResult {
 pub(crate) async fn users_and_acls(visit: &Visit) -> PageResult {
     let mut session = visit.session().await?;
     if !session.cluster_rights().await?.allows(AclOperation::Describe) {
-        return Err(refusal());
+        return Err(refusal(visit));
     }
     let data = AccessPage {
         users: Section::of(visit, session.users().await),
@@ -410,8 +410,8 @@ fn access_view(visit: &Visit, data: &AccessPage) -> Markup {
 }
 
 /// Returns the error in place of a page that the nodes would leave empty.
-fn refusal() -> PageError {
-    PageError::new(StatusCode::FORBIDDEN, "you may not see this page", needs_describe())
+fn refusal(visit: &Visit) -> PageError {
+    PageError::new(StatusCode::FORBIDDEN, "you may not see this page", needs_describe(visit))
 }
 
 fn header(visit: &Visit, may_describe_cluster: bool, gaps: &[Advice]) -> Markup {

@@ -21,7 +21,7 @@ use tidelog_admin::{
     advice::{Advice, suggest},
 };
 
-use crate::{cluster_activity::TrafficPoint, html::charts::TimeChart};
+use crate::{cluster_activity::TrafficPoint, html::charts::TimeChart, visit::Visit};
 
 /// The number of rows on a page of a page's main table.
 const ROWS: usize = 50;
@@ -32,19 +32,21 @@ const THROUGHPUT: TimeChart<TrafficPoint> = TimeChart {
 };
 
 /// Says why a chart of traffic has no points.
-fn no_chart(may_describe_cluster: bool) -> Advice {
+fn no_chart(visit: &Visit, may_describe_cluster: bool) -> Advice {
     if !may_describe_cluster {
-        return needs_describe();
+        return needs_describe(visit);
     }
     "no samples yet. The chart's first point appears within 10 seconds, or within 4 minutes in the \
      6-hour view"
         .into()
 }
 
-fn needs_describe() -> Advice {
+fn needs_describe(visit: &Visit) -> Advice {
+    let principal = visit.user.name.as_deref().unwrap_or("User:ANONYMOUS");
+    let grant = suggest("acl add").flag("principal", principal);
     advice![
         "you need Describe permission on the cluster to see this. An administrator can grant it \
          with ",
-        suggest("acl add")
+        grant.words("--operation describe --cluster").for_administrator()
     ]
 }

@@ -108,7 +108,7 @@ fn view(visit: &Visit, data: &NodePage) -> Markup {
         Section::Failed { error } => error.status == StatusCode::FORBIDDEN,
         Section::Shown(_) => false,
     };
-    let no_chart = no_chart(data.may_describe_cluster);
+    let no_chart = no_chart(visit, data.may_describe_cluster);
     let is_unused = node.state == NodeCondition::Up && node.replicas == Figure::Exact(0);
     let rebalance = advice![suggest("cluster rebalance"), " moves replicas to this node"];
     html! {

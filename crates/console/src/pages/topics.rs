@@ -338,7 +338,7 @@ fn topic_view(visit: &Visit, page: &TopicPage) -> Markup {
         let end = columns.iter().position(|(key, ..)| *key == "end").expect("a column");
         columns.insert(end, ("local_start", "Local start", |it| Cell::Id(it.local_start)));
     }
-    let no_chart = no_chart(page.may_describe_cluster);
+    let no_chart = no_chart(visit, page.may_describe_cluster);
     html! {
         (header(visit, &topic.topic, page.rights))
         (layout::warnings(visit, &page.gaps))

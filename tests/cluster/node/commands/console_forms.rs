@@ -5,7 +5,8 @@ use std::thread;
 use serde_json::{Value, json};
 use tidelog_tests::{
     console::{Console, column},
-    node::{Node, Options},
+    external_programs::wait_until,
+    node::{NODE_TIMEOUT, Node, Options},
     registry::Registry,
 };
 
@@ -43,9 +44,15 @@ fn a_repeated_form_takes_effect_once_and_an_edited_one_again() {
         assert!(status == 200 && body.contains("/records/0/0?done=produce"), "{body}");
     }
     assert_eq!(write("b").0, 200);
+    assert_eq!(write("a").0, 200);
+    // After the time of a double click, the page must not claim another write.
+    wait_until("the repeated form is refused", NODE_TIMEOUT, || {
+        let (status, body) = write("a");
+        status == 409 && body.contains("this form was already sent")
+    });
     // A script has no token.
-    assert_eq!(console.post("topics/t/produce", "value=b").0, 303);
-    assert_eq!(values(&console), ["a", "b", "b"]);
+    assert_eq!(console.post("topics/t/produce", "value=a").0, 303);
+    assert_eq!(values(&console), ["a", "b", "a", "a"]);
 }
 
 #[test]
