@@ -145,6 +145,14 @@ impl SchemaCheck {
             warnings: Vec::new(),
         }
     }
+
+    /// Records that the subject has the schema. Its registration then succeeds at any level and in
+    /// any mode.
+    pub fn on_existing(&mut self, version: Option<i32>) {
+        self.existing_version = version;
+        self.compatible = true;
+        self.problems.clear();
+    }
 }
 
 impl SchemaCodec {

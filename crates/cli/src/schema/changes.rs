@@ -85,18 +85,18 @@ pub(super) async fn check(api: &Api, args: &SubmissionArgs) -> Result<(), Failur
     let path = format!("/compatibility/subjects/{encoded}/versions{}", args.query());
     let verdict = api.post(&(path + "&asRegistration=true"), &schema)?;
     let mut check = SchemaCheck::of(&args.subject, verdict);
+    // The verdict has the reason if the lookup refuses the schema.
+    let lookup = api.post(&format!("/subjects/{encoded}{}", args.query()), &schema);
+    if let Ok(StoredResponse { version, .. }) = lookup {
+        check.on_existing(version);
+    } else if check.compatible
+        && let Some(mode) = refusing_mode(api, args)?
+    {
+        check.problems.push(format!("{subject} is in {mode} mode; set READWRITE first"));
+        check.compatible = false;
+    }
     if check.compatible {
         check.warnings.extend(warn_if_unusable(api, args, &schema).await);
-        let lookup = api.post(&format!("/subjects/{encoded}{}", args.query()), &schema);
-        let existing: Option<StoredResponse> = optional(lookup)?;
-        check.existing_version = existing.as_ref().and_then(|stored| stored.version);
-        // Registering an existing version succeeds in any mode.
-        if existing.is_none()
-            && let Some(mode) = refusing_mode(api, args)?
-        {
-            check.problems.push(format!("{subject} is in {mode} mode; set READWRITE first"));
-            check.compatible = false;
-        }
     }
     if !check.compatible {
         api.print(&check, |check| {

@@ -273,7 +273,8 @@ pub(crate) async fn quorum_and_moves(visit: &Visit) -> PageResult {
             }
             div.columns {
                 (data.quorum.render(visit, |quorum| QUORUM.render(visit, &quorum.members)))
-                (charts::section(visit, "Metadata reads", &CHARTS, &data.traffic, no_chart(visit, true)))
+                @let empty = no_chart(visit, true);
+                (charts::section(visit, "Metadata reads", &CHARTS, &data.traffic, empty))
             }
             (data.reassignments.render(visit, |moves| moves_view(visit, moves)))
         }

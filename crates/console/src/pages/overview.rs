@@ -213,7 +213,8 @@ fn view(visit: &Visit, data: &Overview) -> Markup {
     };
     html! {
         (health(visit, data))
-        (charts::section(visit, &title, &CHARTS, &data.traffic, no_chart(visit, *may_describe_cluster)))
+        @let empty = no_chart(visit, *may_describe_cluster);
+        (charts::section(visit, &title, &CHARTS, &data.traffic, empty))
         (NODES.render(visit, &status.brokers))
         @if !data.other_consoles.is_empty() {
             p.soft {

@@ -181,11 +181,15 @@ async fn check(
         format!("/compatibility/subjects/{encoded}/versions?verbose=true&asRegistration=true");
     let verdict: SchemaVerdict = post(visit, &path, submission).await?;
     let mut check = SchemaCheck::of(subject, verdict);
+    // The verdict has the reason if the lookup refuses the schema.
+    if let Ok(stored) =
+        post::<StoredSchema>(visit, &format!("/subjects/{encoded}"), submission).await
+    {
+        check.on_existing(Some(stored.version));
+    }
     if !check.compatible {
         return Ok(check);
     }
-    let existing = found(post(visit, &format!("/subjects/{encoded}"), submission).await)?;
-    check.existing_version = existing.map(|stored| stored.version);
     // A decoder for another registry would look for the references there.
     if let Some(codec) = &visit.schemas
         && (codec.is_local() || submission.references.is_empty())
@@ -196,11 +200,7 @@ async fn check(
 }
 
 async fn latest(visit: &Visit, subject: &str) -> Result<Option<StoredSchema>, PageError> {
-    found(get(visit, &format!("/subjects/{}/versions/latest", encode_subject(subject))).await)
-}
-
-fn found(result: Result<StoredSchema, PageError>) -> Result<Option<StoredSchema>, PageError> {
-    match result {
+    match get(visit, &format!("/subjects/{}/versions/latest", encode_subject(subject))).await {
         Err(error) if error.status == StatusCode::NOT_FOUND => Ok(None),
         found => found.map(Some),
     }
