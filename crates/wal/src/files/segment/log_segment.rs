@@ -90,12 +90,26 @@ pub(crate) struct SegmentExtent {
     pub(crate) entries: u64,
     /// The batches after the last index entry: less than a full interval, and possibly none.
     pub(crate) open: IndexInterval,
+    /// The index's entry, if it has only one and that is known. A read of such a small segment then
+    /// needs no index file.
+    pub(super) only_entry: Option<IndexInterval>,
 }
 
 impl SegmentExtent {
+    /// Returns an extent whose entries must be read from the index.
+    pub(super) fn new(entries: u64, open: IndexInterval) -> SegmentExtent {
+        SegmentExtent { entries, open, only_entry: None }
+    }
+
+    /// Returns the extent of a segment that ends with `last`, the last of its index entries.
+    pub(super) fn ending_with(entries: u64, last: IndexInterval) -> SegmentExtent {
+        let only_entry = (entries == 1).then_some(last);
+        SegmentExtent { entries, open: last.following(), only_entry }
+    }
+
     /// Returns the extent of an empty segment.
     pub(crate) fn empty(base: Offset) -> SegmentExtent {
-        SegmentExtent { entries: 0, open: IndexInterval::first(base) }
+        SegmentExtent::new(0, IndexInterval::first(base))
     }
 
     /// Returns the total size of the segment's batches.
@@ -208,12 +222,12 @@ impl Segment {
             Some(last)
                 if last.next == end || (last.next < end && self.ends_with_index(files)?) =>
             {
-                SegmentExtent { entries, open: last.following() }
+                SegmentExtent::ending_with(entries, last)
             }
             // The index is complete, so the next segment must be missing. The read that hits the
             // gap reports it.
             Some(last) if last.next < end && self.ends_with(files, &last)? => {
-                SegmentExtent { entries, open: last.following() }
+                SegmentExtent::ending_with(entries, last)
             }
             _ => self.rebuild(files, end, None)?,
         };
@@ -279,7 +293,7 @@ impl Segment {
             && (last.next, last.end_position()) == (end, bytes)
         {
             self.has_max_timestamps(files)?;
-            self.lock().get_or_insert(SegmentExtent { entries, open: last.following() });
+            self.lock().get_or_insert(SegmentExtent::ending_with(entries, last));
         }
         files.evict(self.index_id);
         Ok(())
@@ -370,7 +384,9 @@ impl Segment {
             files.read(id, path).ok()?.if_cached(part.start, len).map(drop)
         };
         let extent = self.extent_if_known()?;
-        if_cached(self.index_id, &self.index, 0..entry_position(extent.entries))?;
+        if extent.only_entry.is_none() {
+            if_cached(self.index_id, &self.index, 0..entry_position(extent.entries))?;
+        }
         let first = self.search_offset(files, extent, from).ok()??.1?;
         let end = first.end_position().saturating_add(max_bytes).min(extent.bytes());
         if_cached(self.log_id, &self.log, first.position..end)
@@ -428,7 +444,13 @@ impl Segment {
             index.is_some() || complete.is_empty(),
             "a segment has index entries to write, but no index file"
         );
-        *extent = Some(SegmentExtent { entries: entries + complete.len() as u64, open });
+        let only_entry = match complete {
+            [] => extent.and_then(|extent| extent.only_entry),
+            [only] if entries == 0 => Some(*only),
+            _ => None,
+        };
+        let entries = entries + complete.len() as u64;
+        *extent = Some(SegmentExtent { entries, open, only_entry });
         Ok(())
     }
 
@@ -538,6 +560,9 @@ impl Segment {
     ) -> io::Result<Option<FoundInterval>> {
         let (mut low, mut high) = (0, extent.entries);
         let mut found = (extent.open.bytes > 0 && reaches(&extent.open)).then_some(extent.open);
+        if let Some(only) = extent.only_entry {
+            return Ok(Some(if reaches(&only) { (0, Some(only)) } else { (1, found) }));
+        }
         let mut block = [[0; ENTRY_BYTES]; SEARCH_ENTRIES as usize];
         while low < high {
             let count = (high - low).min(SEARCH_ENTRIES);
@@ -634,8 +659,8 @@ impl Segment {
         let limit = extent.map(|extent| extent.open.position);
         let rebuilt = self.rebuild(files, end, limit)?;
         let open = extent.map_or(rebuilt.open, |extent| extent.open);
-        *extent = Some(SegmentExtent { entries: rebuilt.entries, open });
-        Ok(SegmentExtent { entries: rebuilt.entries, open })
+        *extent = Some(SegmentExtent::new(rebuilt.entries, open));
+        Ok(SegmentExtent::new(rebuilt.entries, open))
     }
 
     pub(super) fn write_entries(

@@ -443,7 +443,7 @@ impl Segments {
             }
             self.mark_dirty(&segment.log, log)?;
         }
-        can_append &= self.truncate_index(segment, entries, &scan.complete, scan.open)?;
+        can_append &= self.truncate_index(segment, below, &scan.complete, scan.open)?;
         Ok(TruncatedEnd { offset: scan.open.next, can_append })
     }
 
@@ -454,22 +454,22 @@ impl Segments {
         let (entries, last) =
             segment.last_entry_below(&self.files, to, u64::MAX).map_err(failed)?;
         let open = if entries == 0 { last } else { last.following() };
-        segment.set_extent(SegmentExtent { entries, open });
+        segment.set_extent(SegmentExtent::new(entries, open));
         Ok(TruncatedEnd { offset: open.next, can_append: false })
     }
 
-    /// Truncates the index to `entries` entries and appends `complete`. A stale entry would make
-    /// later reads report good batches as damaged. Returns false if the index's end is unreadable;
-    /// a later read then rebuilds it.
+    /// Truncates the index to `entries` entries, which end with `last`, and appends `complete`. A
+    /// stale entry would make later reads report good batches as damaged. Returns false if the
+    /// index's end is unreadable; a later read then rebuilds it.
     fn truncate_index(
         &mut self,
         segment: &Segment,
-        entries: u64,
+        (entries, last): (u64, IndexInterval),
         complete: &[IndexInterval],
         open: IndexInterval,
     ) -> Result<bool, SegmentError> {
         let failed = |error| write_error("cannot truncate", &segment.index, error);
-        segment.set_extent(SegmentExtent { entries, open });
+        segment.set_extent(SegmentExtent { open, ..SegmentExtent::ending_with(entries, last) });
         let handle = match self.files.write(&segment.index, OpenMode::Write) {
             Err(error) if error.kind() == io::ErrorKind::NotFound && complete.is_empty() => {
                 return Ok(true);

@@ -63,7 +63,7 @@ impl Segment {
         let gap_end = GapEnd { upper: end, limit, leader_epoch };
         self.fill(files, log, &mut entries, &mut cursor, gap_end)?;
         self.replace_index(files, &entries)?;
-        Ok(SegmentExtent { entries: entries.len() as u64, open: cursor })
+        Ok(SegmentExtent::new(entries.len() as u64, cursor))
     }
 
     /// Adds index entries for the batches between `cursor` and offset `upper` or position `limit`.

@@ -501,6 +501,28 @@ fn running_out_of_descriptors_is_retriable_and_not_damage() {
     assert_eq!(read_all(&segments).1, []);
 }
 
+#[test]
+fn a_segment_with_one_index_entry_is_read_without_its_index_file() {
+    let mem_fs = MemFileSystem::new();
+    let entries = batches(0, 3, 10);
+    let opened_by_reads = |segments: &Segments, count: usize| {
+        let reader = segments.reader();
+        reader.view().segments[0].close_descriptors(reader.files());
+        assert_eq!(read_all(segments), (bytes_of(&entries[..count]), vec![]));
+        let found = reader.find_max_timestamp(None, Offset(0), reader.end_offset());
+        assert_eq!(only(found).as_ref(), Some(&entries[0]));
+        reader.files().open_readers()
+    };
+    assert_eq!(opened_by_reads(&filled(&mem_fs, &entries[..2]), 2), 1);
+
+    let (mut segments, _) = open_at(&mem_fs, 0, 4);
+    // The first search loads the index's header.
+    segments.reader().find_max_timestamp(None, Offset(0), Offset(4)).unwrap();
+    assert_eq!(opened_by_reads(&segments, 2), 1, "after a restart");
+    segments.append(&entries[2..]).unwrap();
+    assert_eq!(opened_by_reads(&segments, 3), 2, "with a second entry");
+}
+
 /// Creates `count` partitions with two unsynced batches each.
 fn many_partitions(fs: &FaultFileSystem, count: i64) -> (Arc<FileCache>, Vec<Segments>) {
     let files = FileCache::new(Arc::new(fs.clone()), 4);
