@@ -739,7 +739,8 @@ settings! {
         wal_spill_threads: i32 = "wal.spill.threads", Kind::Int { min: 0, max: 8 }, "0";
         /// Segment files that are kept open for reading, fewer if the process may open few files.
         /// Each takes a file descriptor.
-        wal_open_files_max: i32 = "wal.open.files.max", Kind::Int { min: 8, max: INT_MAX }, "1024";
+        wal_open_files_max: i32 = "wal.open.files.max",
+            Kind::Int { min: 8, max: INT_MAX }, "16384";
         /// Bytes that a partition writes before it saves the state of its producers again; fewer if
         /// many partitions are written to. A truncation replays the rest. So does a start, unless
         /// the node has saved the state of all partitions together since then.

@@ -152,7 +152,8 @@ impl OpenFiles {
         let left = left - wal.of(left);
         let (admin, raft, segments) = (admin.of(left), raft.of(left), segments.of(left));
         let writing = (segments / 2).min(WRITING_MAX);
-        let reading = ((segments - writing) / 2).min(needs.reading);
+        let sending = (segments - writing).div_ceil(2).min(SENDING_MAX);
+        let reading = (segments - writing - sending).min(needs.reading);
         let sending = segments - writing - reading;
         let count = |files: u64| usize::try_from(files).unwrap_or(usize::MAX);
         let clients = left - admin - raft - segments;
@@ -198,7 +199,7 @@ mod tests {
         has_registry: false,
         wal_files: 16,
         raft_files: 72,
-        reading: 1024,
+        reading: 16_384,
     };
 
     fn share(allowed: u64) -> OpenFiles {
@@ -211,7 +212,8 @@ mod tests {
         for (allowed, clients, admin, files) in [
             (128, 26, 4, segments(4, 8, 4)),
             (1024, 580, 59, segments(59, 118, 60)),
-            (1 << 20, 1_045_548, 64, segments(1024, 768, 1024)),
+            (20_000, 14_807, 64, segments(3189, 768, 1024)),
+            (1 << 20, 1_030_188, 64, segments(16_384, 768, 1024)),
         ] {
             let shared = share(allowed);
             assert_eq!((shared.clients, shared.admin, shared.segments), (clients, admin, files));
