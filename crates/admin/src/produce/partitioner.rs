@@ -1,6 +1,9 @@
 //! Assigns records to partitions and groups them into batches, without any I/O.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use tidelog_client::partition_of_key;
@@ -18,7 +21,10 @@ const STICKY_BYTES: usize = 1 << 20;
 /// Records for one partition that are written together or not at all.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Batch {
-    pub records: Vec<NewRecord>,
+    /// Shared with the thread that encodes them.
+    pub records: Arc<Vec<NewRecord>>,
+    /// An upper bound on the size of the records before compression.
+    pub bytes_max: usize,
     /// Whether an attempt got no response, so the batch may or may not be in the log.
     pub is_in_doubt: bool,
 }
@@ -90,8 +96,8 @@ impl Partitioner {
                 ((self.sticky_index + 1) % self.reachable.len(), 0);
         }
         self.last_assign_ms = now_ms;
-        // Each partition's batches, and the bytes of its last one. Partitions count from 0.
-        let mut filled = vec![(VecDeque::<Batch>::new(), 0); self.partitions.len()];
+        // The records and the bytes of each partition's batches. Partitions count from 0.
+        let mut filled = vec![Vec::<(Vec<NewRecord>, usize)>::new(); self.partitions.len()];
         for mut record in records {
             record.timestamp_ms.get_or_insert(now_ms);
             let bytes = bytes_max(&record);
@@ -103,22 +109,33 @@ impl Partitioner {
                     self.reachable[self.sticky_index]
                 }
             };
-            let (queue, filled) = &mut filled[partition as usize];
-            match queue.back_mut() {
-                Some(batch) if *filled + bytes <= BATCH_BYTES => batch.records.push(record),
-                _ => {
-                    *filled = 0;
-                    queue.push_back(Batch { records: vec![record], is_in_doubt: false });
+            let batches = &mut filled[partition as usize];
+            match batches.last_mut() {
+                Some((records, total)) if *total + bytes <= BATCH_BYTES => {
+                    records.push(record);
+                    *total += bytes;
                 }
+                _ => batches.push((vec![record], bytes)),
             }
-            *filled += bytes;
         }
-        let queues = (0..).zip(filled).map(|(partition, (queue, _))| (partition, queue));
-        queues.filter(|(_, queue)| !queue.is_empty()).collect()
+        let batch = |(records, bytes_max)| Batch {
+            records: Arc::new(records),
+            bytes_max,
+            is_in_doubt: false,
+        };
+        let filled = (0..).zip(filled).filter(|(_, batches)| !batches.is_empty());
+        filled
+            .map(|(partition, batches)| (partition, batches.into_iter().map(batch).collect()))
+            .collect()
     }
 }
 
 impl Batch {
+    pub(super) fn new(records: Vec<NewRecord>) -> Batch {
+        let bytes_max = records.iter().map(bytes_max).sum();
+        Batch { records: Arc::new(records), bytes_max, is_in_doubt: false }
+    }
+
     pub fn encode(
         &self,
         compression: Compression,
@@ -128,9 +145,9 @@ impl Batch {
         let time = |record: &NewRecord| record.timestamp_ms.unwrap_or_default();
         let batch = BatchBuilder::new(self.records.first().map_or(0, time)).compressed(compression);
         let mut batch = batch.producer(id, epoch, sequence);
-        batch.reserve(self.bytes_max());
+        batch.reserve(self.bytes_max);
         let mut headers = Vec::new();
-        for record in &self.records {
+        for record in self.records.iter() {
             headers.clear();
             headers.extend(record.headers.iter().map(|(name, value)| (&**name, value.as_deref())));
             let (key, value) = (record.key.as_deref(), record.value.as_deref());
@@ -139,16 +156,14 @@ impl Batch {
         batch.build()
     }
 
-    /// Returns an upper bound on the size of the records before compression.
-    pub fn bytes_max(&self) -> usize {
-        self.records.iter().map(bytes_max).sum()
-    }
-
     /// Splits off the second half, after a broker rejected the batch as too large. Returns `None`
     /// for a single record.
     pub fn split(&mut self) -> Option<Batch> {
         let half = self.records.len() / 2;
-        (half > 0).then(|| Batch { records: self.records.split_off(half), is_in_doubt: false })
+        let second =
+            (half > 0).then(|| Batch::new(Arc::make_mut(&mut self.records).split_off(half)))?;
+        self.bytes_max -= second.bytes_max;
+        Some(second)
     }
 
     pub fn lines(&self) -> impl Iterator<Item = u64> {
@@ -231,7 +246,7 @@ mod tests {
     #[test]
     fn split_keeps_the_order_and_fails_for_a_single_record() {
         let records = (1..=3).map(|line| record(line, None, 1)).collect();
-        let mut first = Batch { records, is_in_doubt: false };
+        let mut first = Batch::new(records);
         let second = first.split().expect("three records");
         let lines = [&first, &second].map(|half| half.lines().collect::<Vec<_>>());
         assert_eq!(lines, [vec![1], vec![2, 3]]);

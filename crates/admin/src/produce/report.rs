@@ -165,7 +165,7 @@ mod tests {
 
     fn batch(lines: &[u64], is_in_doubt: bool) -> Batch {
         let record = |line: &u64| NewRecord { line: *line, ..NewRecord::default() };
-        Batch { records: lines.iter().map(record).collect(), is_in_doubt }
+        Batch { is_in_doubt, ..Batch::new(lines.iter().map(record).collect()) }
     }
 
     #[test]

@@ -2,6 +2,8 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    num::NonZero,
+    thread::available_parallelism,
     time::{Duration, Instant},
 };
 
@@ -21,7 +23,7 @@ use tidelog_types::{
     BATCH_HEADER_LEN, Compression, ErrorCode, ProducerEpoch, ProducerId, acl::AclOperation,
     transaction_messages::ProducerIdAndEpoch,
 };
-use tokio::task::{JoinHandle, yield_now};
+use tokio::task::{JoinHandle, spawn_blocking, yield_now};
 
 use super::{
     partitioner::{BATCH_BYTES, Batch, Queues},
@@ -56,6 +58,8 @@ pub struct Writer {
     has_split: bool,
     /// A size that the topic has allowed for a batch, or `usize::MAX` if its limit can't be read.
     allowed_bytes: usize,
+    /// How many requests are encoded at the same time.
+    encoding_max: usize,
     pub written: BTreeMap<i32, Written>,
 }
 
@@ -118,6 +122,7 @@ impl Writer {
             is_pipelining: false,
             has_split: false,
             allowed_bytes: BATCH_BYTES + BATCH_HEADER_LEN,
+            encoding_max: available_parallelism().map_or(1, NonZero::get).min(IN_FLIGHT_MAX),
             written: BTreeMap::new(),
         })
     }
@@ -206,7 +211,7 @@ impl Writer {
                 ProduceOutcome::InDoubt(failure) if !self.is_idempotent() => {
                     return Some(Obstacle::Fatal(failure));
                 }
-                ProduceOutcome::InDoubt(failure) if batch.bytes_max() > BATCH_BYTES => {
+                ProduceOutcome::InDoubt(failure) if batch.bytes_max > BATCH_BYTES => {
                     return Some(Obstacle::Retriable(failure.detail(
                         "the record may be too large: a broker closes the connection if a request \
                          exceeds its socket.request.max.bytes",
@@ -234,8 +239,13 @@ impl Writer {
             let leader = leader.expect("a client must be connected to a leader");
             let mut requests = plan_requests(queues, &partitions, |it| self.in_flight_max(it));
             requests.truncate(if self.is_pipelining { usize::MAX } else { 1 });
-            for PlannedRequest { batches, .. } in requests {
-                let encoded = Vec::from_iter(batches.iter().map(|it| self.encode(queues, *it)));
+            let mut requests = requests.into_iter();
+            let mut encoding = VecDeque::new();
+            loop {
+                let next = requests.by_ref().take(self.encoding_max - encoding.len());
+                encoding.extend(next.map(|it| (self.encode(queues, &it.batches), it.batches)));
+                let Some((encoded, batches)) = encoding.pop_front() else { break };
+                let encoded = encoded.await.expect("encoding must not panic");
                 // A batch that may be too large has a request of its own.
                 if let Err(failure) = self.check_size(encoded[0].1.len()).await {
                     let PlannedBatch { partition, position } = batches[0];
@@ -250,7 +260,7 @@ impl Writer {
                     batches,
                     response,
                 });
-                // On this single thread, the request is sent before the next one is encoded.
+                // The request's task queues it on the connection before the next one starts.
                 yield_now().await;
             }
         }
@@ -311,16 +321,23 @@ impl Writer {
         self.identity != ProducerIdAndEpoch::NONE
     }
 
-    fn encode(
-        &self,
-        queues: &Queues,
-        PlannedBatch { partition, position }: PlannedBatch,
-    ) -> (i32, Bytes) {
-        let queue = &queues[&partition];
-        let first = self.sequences.get(&partition).copied().unwrap_or(0);
-        let sequence = queue.range(..position).fold(first, sequence_after);
-        let sequence = if self.is_idempotent() { sequence } else { -1 };
-        (partition, queue[position].encode(self.compression, self.identity, sequence))
+    /// Encodes and compresses a request's batches on another thread.
+    fn encode(&self, queues: &Queues, batches: &[PlannedBatch]) -> JoinHandle<Vec<(i32, Bytes)>> {
+        let numbered = batches.iter().map(|&PlannedBatch { partition, position }| {
+            let queue = &queues[&partition];
+            let first = self.sequences.get(&partition).copied().unwrap_or(0);
+            let sequence = queue.range(..position).fold(first, sequence_after);
+            let sequence = if self.is_idempotent() { sequence } else { -1 };
+            (partition, queue[position].clone(), sequence)
+        });
+        let numbered = Vec::from_iter(numbered);
+        let (compression, identity) = (self.compression, self.identity);
+        spawn_blocking(move || {
+            let encoded = numbered.into_iter().map(|(partition, batch, sequence)| {
+                (partition, batch.encode(compression, identity, sequence))
+            });
+            encoded.collect()
+        })
     }
 
     /// Fails if a batch exceeds the topic's limit. A broker would not say so for one that also
@@ -430,7 +447,7 @@ fn plan_requests(
         let first = requests.len();
         for &partition in partitions.iter().filter(|it| position < in_flight_max(**it)) {
             let Some(batch) = queues[&partition].get(position) else { continue };
-            let bytes_max = batch.bytes_max();
+            let bytes_max = batch.bytes_max;
             if requests[first..].last().is_none_or(|it| it.bytes_max + bytes_max > BATCH_BYTES) {
                 requests.push(PlannedRequest::default());
             }
@@ -506,7 +523,7 @@ mod tests {
     fn requests_are_limited_in_size_and_keep_each_partitions_order() {
         let batch = |tenths: &usize| {
             let value = Some(vec![0; tenths * BATCH_BYTES / 10].into());
-            Batch { records: vec![NewRecord { value, ..NewRecord::default() }], is_in_doubt: false }
+            Batch::new(vec![NewRecord { value, ..NewRecord::default() }])
         };
         let sizes: [&[usize]; 4] = [&[4, 1, 1], &[4, 1], &[20], &[1, 1]];
         let queues = (0..).zip(sizes.map(|sizes| sizes.iter().map(batch).collect())).collect();

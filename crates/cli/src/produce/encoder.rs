@@ -13,7 +13,7 @@ use tidelog_records::{
     RecordPart, RecordSample, SchemaChoice, SchemaCodec, SchemaEvidence, SchemaId, WriterSchema,
 };
 
-use super::{ProduceArgs, input::source_name};
+use super::{Input, ProduceArgs, input::source_name};
 use crate::{cluster_connection::connect, connection_flags::for_this_cluster, output::note};
 
 /// The number of records that are encoded together. The decoder has a time limit for them.
@@ -54,8 +54,13 @@ impl<'a> Encoder<'a> {
                 |part: RecordPart| format!("--{}-schema requires --schema-registry", part.name());
             return named.next().map_or(Ok(None), |it| Err(Failure::new(Exit::Usage, usage(it))));
         };
-        let schemas =
-            RecordPart::BOTH.map(|it| (*args.schema(it) == SchemaChoice::None).then_some(None));
+        let has_keys =
+            args.key.is_some() || args.key_separator.is_some() || args.input == Input::Json;
+        let schemas = RecordPart::BOTH.map(|part| match args.schema(part) {
+            SchemaChoice::None => Some(None),
+            SchemaChoice::Auto if part == RecordPart::Key && !has_keys => Some(None),
+            _ => None,
+        });
         let mut encoder = Encoder {
             args,
             codec,
@@ -154,7 +159,20 @@ impl<'a> Encoder<'a> {
             Some(schema) => note(&printable(&format!("{name}s are encoded with {schema}"))),
             None => Box::pin(self.require_plain(part)).await?,
         }
-        Ok(self.schemas[part as usize].insert(found).clone())
+        self.schemas[part as usize] = Some(found.clone());
+        // Otherwise a file with null keys would be checked to its end before the first write.
+        if matches!(self.schemas, [None, Some(None)]) && Box::pin(self.has_plain_keys()).await {
+            self.schemas[RecordPart::Key as usize] = Some(None);
+        }
+        Ok(found)
+    }
+
+    /// Returns whether keys are sure to need no schema. Any doubt is reported at the first key.
+    async fn has_plain_keys(&self) -> bool {
+        let (part, topic) = (RecordPart::Key, &self.args.topic);
+        let Some(sample) = &self.sample else { return false };
+        matches!(self.codec.resolve(self.args.schema(part), topic, part).await, Ok(None))
+            && matches!(sample.evidence(Some(&self.codec), topic, part).await, Ok(None))
     }
 
     /// Refuses to write without a schema if the topic's consumers seem to expect one.

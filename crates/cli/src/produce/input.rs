@@ -8,7 +8,7 @@ use std::{
     thread,
 };
 
-use bytes::{Buf as _, Bytes};
+use bytes::{Buf as _, Bytes, BytesMut};
 use memchr::{memchr, memchr_iter, memmem::Finder, memrchr};
 use tidelog_admin::{
     advice,
@@ -30,7 +30,7 @@ use crate::connection_flags::for_this_cluster;
 const LINE_BYTES_MAX: usize = 100 << 20;
 /// The memory and the number of the chunks that are queued for the writer, which takes them all
 /// for one write. A larger record is queued alone.
-const QUEUED_BYTES_MAX: usize = 6 << 20;
+pub(super) const QUEUED_BYTES_MAX: usize = 6 << 20;
 const QUEUED_CHUNKS_MAX: usize = 1024;
 const BUFFER_BYTES: usize = 128 << 10;
 
@@ -145,6 +145,8 @@ struct Lines<R> {
     input: BufReader<R>,
     /// Complete lines that were read but not parsed. Their records are slices of them.
     block: Bytes,
+    /// Room for the keys and values of JSON lines.
+    spare: BytesMut,
     name: String,
     options: ParseOptions,
     line: u64,
@@ -177,6 +179,7 @@ impl<R: Read> Lines<R> {
         Lines {
             input,
             block: Bytes::new(),
+            spare: BytesMut::new(),
             name,
             options,
             line: 0,
@@ -229,7 +232,7 @@ impl<R: Read> Lines<R> {
         } else if is_json && text.trim_ascii().is_empty() {
             return Ok(Some(None));
         } else {
-            self.options.record(text)
+            self.options.record(text, &mut self.spare)
         };
         let invalid = |why| Failure::new(Exit::Usage, format!("{}, line {line}: {why}", self.name));
         let further_lines = self.line - line;
@@ -316,9 +319,9 @@ fn is_utf16(first_line: &[u8]) -> bool {
 }
 
 impl ParseOptions {
-    fn record(&self, mut line: Bytes) -> Result<NewRecord, String> {
+    fn record(&self, mut line: Bytes, spare: &mut BytesMut) -> Result<NewRecord, String> {
         if self.input == Input::Json {
-            let record = json_input::read(&line, self.prefers_decoded)?;
+            let record = json_input::read(&line, self.prefers_decoded, spare)?;
             return match (self.kept_partitions, record.partition) {
                 (Some(_), None) => Err("--keep-partitions needs a partition number".to_owned()),
                 (Some(count), Some(partition)) if partition as usize >= count => {

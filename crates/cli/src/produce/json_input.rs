@@ -3,7 +3,7 @@
 use std::{borrow::Cow, sync::Once};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use tidelog_admin::produce::NewRecord;
 use tidelog_records::{RecordPart, json};
 
@@ -14,6 +14,8 @@ static NOTED: [Once; 2] = [Once::new(), Once::new()];
 
 type Header = (String, Option<Vec<u8>>);
 
+/// The size of a buffer that many keys and values share.
+const SHARED_BYTES: usize = 128 << 10;
 const KNOWN: &str = "key, value, headers, timestamp, key_base64, value_base64";
 const EXPECTED_HEADERS: &str =
     "headers: expected an object, or a list of objects with a name and a value";
@@ -22,7 +24,11 @@ const EXPECTED_HEADERS: &str =
 ///
 /// A key or value keeps its exact bytes. What was decoded from them is taken instead if they are
 /// missing, or if `prefers_decoded` says so for the key and for the value.
-pub(super) fn read(text: &[u8], prefers_decoded: [bool; 2]) -> Result<NewRecord, String> {
+pub(super) fn read(
+    text: &[u8],
+    prefers_decoded: [bool; 2],
+    spare: &mut BytesMut,
+) -> Result<NewRecord, String> {
     let children = json::children(text).map_err(|why| format!("expected a JSON object: {why}"))?;
     if !text.trim_ascii_start().starts_with(b"{") {
         return Err("expected a JSON object".to_owned());
@@ -72,12 +78,26 @@ pub(super) fn read(text: &[u8], prefers_decoded: [bool; 2]) -> Result<NewRecord,
         match decoded.filter(|_| prefers_decoded[index]).or(objects[index]).or(decoded) {
             Some(json) => {
                 record.headers.retain(|header| header.0 != part.header());
-                Some(compact(json).into())
+                Some(share(&compact(json), spare))
             }
-            None => stored.flatten().map(Bytes::from),
+            None => stored.flatten().map(|bytes| share(&bytes, spare)),
         }
     });
     Ok(record)
+}
+
+/// Copies bytes to a shared buffer. With an allocation for each record, the thread that frees them
+/// would contend with this one for the allocator's lock.
+fn share(bytes: &[u8], spare: &mut BytesMut) -> Bytes {
+    if spare.capacity() < bytes.len() {
+        // The unused end of a buffer is at most an eighth of it.
+        if bytes.len() > SHARED_BYTES / 8 {
+            return Bytes::copy_from_slice(bytes);
+        }
+        *spare = BytesMut::with_capacity(SHARED_BYTES);
+    }
+    spare.extend_from_slice(bytes);
+    spare.split().freeze()
 }
 
 fn read_headers(headers: &str) -> Result<Vec<Header>, String> {
@@ -142,7 +162,7 @@ mod tests {
     use super::*;
 
     fn value_of(line: &str, prefers_decoded: bool) -> String {
-        let record = read(line.as_bytes(), [prefers_decoded; 2]).unwrap();
+        let record = read(line.as_bytes(), [prefers_decoded; 2], &mut BytesMut::new()).unwrap();
         format!("{} {}", str::from_utf8(&record.value.unwrap()).unwrap(), record.headers.len())
     }
 
@@ -167,7 +187,8 @@ mod tests {
             r#""value":"v","headers":{"a":"b","c":null},"timestamp":5"#,
         ] {
             let line = format!(r#"{{"topic":"t","partition":1,"offset":3,{fields}}}"#);
-            assert_eq!(read(line.as_bytes(), [false; 2]).as_ref(), Ok(&expected), "{line}");
+            let record = read(line.as_bytes(), [false; 2], &mut BytesMut::new());
+            assert_eq!(record.as_ref(), Ok(&expected), "{line}");
         }
     }
 
@@ -201,7 +222,7 @@ mod tests {
             (r#"{"headers":[{"value":"a"}]}"#, "with a name and a value"),
             (r#"{"timestamp":"noon"}"#, "milliseconds since 1970"),
         ] {
-            let error = read(line.as_bytes(), [false; 2]).expect_err(line);
+            let error = read(line.as_bytes(), [false; 2], &mut BytesMut::new()).expect_err(line);
             assert!(error.contains(why), "{line}: {error}");
         }
     }

@@ -170,10 +170,9 @@ pub(crate) async fn run(args: &ProduceArgs) -> Result<(), Failure> {
         skipped_lines: 0,
     };
     let mut producer = Producer::new(args, writer, partitioner, encoder);
-    let checked =
-        producer.check_file(rules.clone()).await.map_err(|it| producer.with_progress_tip(it))?;
-    let skipped_lines = checked.last().map_or(0, |chunks| last_line(chunks));
-    let chunks = input::read(args.file.as_deref(), ParseOptions { skipped_lines, ..rules })?;
+    let mut chunks = input::read(args.file.as_deref(), rules.clone())?;
+    let checked = producer.check_file(&mut chunks, rules).await;
+    let checked = checked.map_err(|it| producer.with_progress_tip(it))?;
     let is_typed = args.file.is_none() && io::stdin().is_terminal();
     if is_typed {
         note("each line is a record; Ctrl-D ends the input");
@@ -262,25 +261,42 @@ impl<'a> Producer<'a> {
     }
 
     /// Encodes a file without writing it, so that nothing is written if a record doesn't fit its
-    /// schema. A pipe can be read only once. Returns the file's beginning, prepared for its writes.
-    async fn check_file(&mut self, rules: ParseOptions) -> Result<Vec<Vec<Chunk>>, Failure> {
-        let mut checked = Vec::new();
+    /// schema. A pipe can be read only once. Returns the file's beginning, prepared and grouped for
+    /// its writes. `input` continues after that.
+    async fn check_file(
+        &mut self,
+        input: &mut Chunks,
+        rules: ParseOptions,
+    ) -> Result<Vec<Vec<Chunk>>, Failure> {
+        let mut checked = Vec::<Vec<Chunk>>::new();
         let file = self.args.file.as_deref().filter(|it| *it != Path::new("-") && it.is_file());
-        if file.is_none() || self.encoder.is_none() {
-            return Ok(checked);
-        }
-        let mut input = input::read(file, rules)?;
-        let mut bytes = 0;
-        while self.encoder.as_ref().is_some_and(|encoder| !encoder.is_idle()) {
+        let (mut bytes, mut room) = (0, 0);
+        while file.is_some() && self.encoder.as_ref().is_some_and(|encoder| !encoder.is_idle()) {
             let mut chunks = input.next().await?;
             if chunks.is_empty() {
                 break;
             }
             self.prepare(&mut chunks).await?;
-            bytes += chunks.iter().map(|chunk| input::memory_bytes(chunk)).sum::<usize>();
-            if bytes <= CHECKED_BYTES_MAX {
-                checked.push(chunks);
+            for chunk in chunks {
+                let chunk_bytes = input::memory_bytes(&chunk);
+                bytes += chunk_bytes;
+                if bytes > CHECKED_BYTES_MAX {
+                    break;
+                }
+                // Each write waits for a sync, so it takes as many chunks as it can.
+                match checked.last_mut() {
+                    Some(write) if chunk_bytes <= room => write.push(chunk),
+                    _ => {
+                        room = input::QUEUED_BYTES_MAX;
+                        checked.push(vec![chunk]);
+                    }
+                }
+                room = room.saturating_sub(chunk_bytes);
             }
+        }
+        if bytes > CHECKED_BYTES_MAX {
+            let skipped_lines = checked.last().map_or(0, |chunks| last_line(chunks));
+            *input = input::read(file, ParseOptions { skipped_lines, ..rules })?;
         }
         Ok(checked)
     }
