@@ -48,7 +48,7 @@ function mergeChildren(current, next) {
 }
 
 function showOffline() {
-  offline.querySelector("time").textContent = updatedAt.toLocaleTimeString();
+  offline.querySelector("time").textContent = updatedAt.toLocaleTimeString([], { timeZoneName: "short" });
   const links = [...main.querySelectorAll("a.other-console")].map(({ href, host }) =>
     Object.assign(document.createElement("a"), { href, textContent: host }),
   );

@@ -133,9 +133,13 @@ impl PageError {
         )
     }
 
+    pub fn is_unavailable(&self) -> bool {
+        self.status == StatusCode::SERVICE_UNAVAILABLE
+    }
+
     /// Adds advice for the case that the cluster was not available.
     pub fn if_unavailable(mut self, advice: &str) -> PageError {
-        if self.status == StatusCode::SERVICE_UNAVAILABLE {
+        if self.is_unavailable() {
             self.tip = self.tip.and(format!(". {advice}"));
         }
         self
@@ -197,10 +201,10 @@ impl From<Failure> for PageError {
         };
         let (status, default_tip) = match exit {
             Exit::Refused => (StatusCode::FORBIDDEN, ""),
-            Exit::NotFound => (StatusCode::NOT_FOUND, "check the spelling"),
+            Exit::NotFound => (StatusCode::NOT_FOUND, ""),
             Exit::Failed | Exit::Usage => (StatusCode::BAD_REQUEST, ""),
             Exit::Unavailable | Exit::Retriable | Exit::Unhealthy | Exit::Interrupted => {
-                (StatusCode::SERVICE_UNAVAILABLE, "the overview names the nodes that are down")
+                (StatusCode::SERVICE_UNAVAILABLE, "the overview shows the cluster's problems")
             }
         };
         PageError { status, message, tip: tip.unwrap_or_else(|| default_tip.into()), quotes_node }

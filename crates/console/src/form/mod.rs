@@ -151,10 +151,14 @@ pub(crate) async fn serve<F: Form>(
     let advice = "Your change may still take effect, so check before you repeat it";
     let applied = form.apply(visit, fields, &preview).await;
     let result = applied.map_err(|error| error.if_unavailable(advice));
-    match &attempt.insert(Attempt { fields: digest(fields), result, ended: Instant::now() }).result
-    {
-        Ok(url) => redirect(visit, url),
-        Err(error) => respond(visit, title, form, Some(preview), Some(error.clone())),
+    // A refusal has changed nothing, so the same request may try again.
+    if result.as_ref().err().is_none_or(PageError::is_unavailable) {
+        let ended = Instant::now();
+        *attempt = Some(Attempt { fields: digest(fields), result: result.clone(), ended });
+    }
+    match result {
+        Ok(url) => redirect(visit, &url),
+        Err(error) => respond(visit, title, form, Some(preview), Some(error)),
     }
 }
 

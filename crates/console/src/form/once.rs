@@ -25,7 +25,7 @@ pub(super) type Submission = Arc<tokio::sync::Mutex<Option<Attempt>>>;
 pub(super) struct Attempt {
     /// The digest of all fields.
     pub fields: u64,
-    /// The URL that shows the change, or the error. A failed change may still take effect.
+    /// The URL that shows the change, or the error after which it may still take effect.
     pub result: Result<String, PageError>,
     pub ended: Instant,
 }

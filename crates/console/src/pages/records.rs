@@ -257,7 +257,9 @@ fn results(visit: &Visit, topic: &str, results: &ScanResults) -> Markup {
         (Finished, _) => "no record matches. The search is case-sensitive",
         _ => "nothing found so far",
     };
-    let next = results.cursor.as_deref().map(|cursor| visit.url_with(&[("cursor", cursor)]));
+    let is_deleted = results.error.as_ref().is_some_and(|it| it.status == StatusCode::NOT_FOUND);
+    let cursor = results.cursor.as_deref().filter(|_| !is_deleted);
+    let next = cursor.map(|cursor| visit.url_with(&[("cursor", cursor)]));
     let next_label = match state {
         Finished if results.is_newest => "Older records",
         Finished => "Next page",
