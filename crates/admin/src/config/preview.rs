@@ -1,6 +1,10 @@
 //! The preview of a change of settings: old and new values, and warnings about lost records.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    hash::Hash,
+    time::Duration,
+};
 
 use serde::{Serialize, Serializer};
 use tidelog_types::retention_hold::{RETENTION_GROUPS, group_ids};
@@ -102,6 +106,13 @@ impl Preview {
     /// Returns each warning with its names.
     pub fn warnings(&self) -> impl Iterator<Item = (&Advice, &[String])> {
         self.warnings.values().map(|(warning, names)| (warning, &names[..]))
+    }
+
+    /// Returns what must still hold when the change is applied. The numbers of records in a warning
+    /// change while a topic is written.
+    pub fn promise(&self) -> impl Hash + Eq + use<> {
+        let warnings = self.warnings.keys().map(|text| text.replace(char::is_numeric, ""));
+        (self.rows.clone(), BTreeSet::from_iter(warnings))
     }
 
     /// Gives the warnings' commands the flags with which they reach the cluster.

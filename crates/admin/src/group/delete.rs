@@ -35,7 +35,7 @@ pub async fn check_deletable(cluster: &mut Cluster, names: &[String]) -> Result<
         for (group, report) in groups.values().zip(batch.reports(cluster).await?) {
             require_empty(group, "delete the group")?;
             if report.last_reset.awaits_members {
-                return Err(awaits_members(&group.name));
+                return Err(running_reset::awaits_members(&group.name));
             }
         }
     }
@@ -96,9 +96,7 @@ impl<'a> OffsetDeletion<'a> {
         requested: &[i32],
     ) -> Result<Self, Failure> {
         let group = queries::find(cluster, name).await?;
-        if running_reset::last_reset(cluster, name).await?.is_some_and(|it| it.awaits_members) {
-            return Err(awaits_members(name));
-        }
+        running_reset::require_none_rejoining(cluster, name).await?;
         if group.kind == SHARE {
             require_empty(&group, "delete the group's offsets")?;
             if !requested.is_empty() {
@@ -150,12 +148,6 @@ impl<'a> OffsetDeletion<'a> {
             Some(code) => Err(Failure::from_code(code, what, None)),
         }
     }
-}
-
-fn awaits_members(group: &str) -> Failure {
-    let why = format!("group {group} was just reset while it ran, and its members are rejoining");
-    Failure::new(Exit::Failed, why)
-        .tip("stop them once they are back. If they have stopped, try again 45 s after the reset")
 }
 
 fn still_subscribed(group: &str, topic: &str) -> Failure {

@@ -117,17 +117,18 @@ impl Positions {
     }
 
     /// Returns whether the group's coordinator may have bounds for [`Positions::add_bounds`].
-    pub fn is_partly_committed(&self) -> bool {
-        let mut positions = self.partitions.values();
-        positions.clone().any(Option::is_some) && positions.any(Option::is_none)
+    /// `counts` has the topics' numbers of partitions.
+    pub fn is_partly_committed(&self, counts: &BTreeMap<String, usize>) -> bool {
+        let mut known: BTreeMap<&String, usize> = BTreeMap::new();
+        self.known().for_each(|((topic, _), _)| *known.entry(topic).or_default() += 1);
+        known.into_iter().any(|(topic, known)| counts.get(topic).is_some_and(|all| known < *all))
     }
 
     /// Adds the offsets at which the group began at the latest, where it has not committed since.
     pub fn add_bounds(&mut self, latest_starts: &[(String, i32, i64)]) {
         for (topic, index, offset) in latest_starts {
-            if let Some(position @ None) = self.partitions.get_mut(&(topic.clone(), *index)) {
-                *position = Some(GroupPosition::NotAfter(*offset));
-            }
+            let position = self.partitions.entry((topic.clone(), *index)).or_default();
+            position.get_or_insert(GroupPosition::NotAfter(*offset));
         }
     }
 

@@ -1,6 +1,9 @@
 //! The list of groups with their lags, for `group list`, `status` and the console.
 
-use std::{cmp::Reverse, collections::BTreeMap};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use serde::Serialize;
 use tidelog_client::{Cluster, RetryPolicy};
@@ -162,8 +165,15 @@ async fn add_bounds(
     groups: &[ListedGroupInfo],
     positions: &mut BTreeMap<&str, Positions>,
 ) {
+    let topics = BTreeSet::from_iter(positions.values().flat_map(Positions::topics));
+    let topics = Vec::from_iter(topics.into_iter().cloned());
+    if topics.is_empty() || cluster.refresh(Some(&topics)).await.is_err() {
+        return;
+    }
+    let counts = topics.into_iter().map(|topic| (cluster.partitions(&topic).len(), topic));
+    let counts = BTreeMap::from_iter(counts.map(|(count, topic)| (topic, count)));
     let partly_committed = Vec::from_iter(groups.iter().filter(|group| {
-        positions.get(group.name.as_str()).is_some_and(Positions::is_partly_committed)
+        positions.get(group.name.as_str()).is_some_and(|it| it.is_partly_committed(&counts))
     }));
     for batch in GroupBatch::of_listed(cluster, partly_committed).await {
         let reports = batch.reports_at_once(cluster).await.unwrap_or_default();

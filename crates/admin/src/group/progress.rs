@@ -43,6 +43,8 @@ pub struct GroupProgress {
     pub lag: GroupLag,
     pub partitions_without_commit: usize,
     pub last_reset: Option<LastReset>,
+    /// Whether the group only looks empty, because a reset has just removed its members.
+    pub members_rejoining: bool,
     /// `None` if the broker has no list of losses.
     pub losses: Option<Vec<ListedLoss>>,
     /// What the group has missed, or is about to miss.
@@ -144,6 +146,7 @@ impl GroupProgress {
             lag: logs.total(positions),
             partitions_without_commit: partitions.iter().filter(|it| it.lacks_commit()).count(),
             last_reset: LastReset::of(&group.name, &report.last_reset),
+            members_rejoining: report.last_reset.awaits_members,
             losses: recorded,
             warnings: warnings(facts, &partitions),
             resets: entries.iter().filter_map(losses::reset_command).collect(),

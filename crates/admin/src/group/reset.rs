@@ -30,6 +30,7 @@ use crate::{
 pub const EXACT_EPOCH: &str = "tidelog consume";
 /// The most offsets that are sent in one request. Their records fit into one batch.
 const OFFSETS_AT_ONCE: usize = 1_500;
+const PREVIEW_AGAIN: &str = "nothing was changed. Preview the reset again";
 const CREATE_TIP: &str = "--create creates it, but not as a share group: start and stop a share \
     consumer instead. A group in retention.groups needs no reset before its first start";
 
@@ -146,12 +147,31 @@ impl ResetPlan {
         self.method == ResetMethod::Running
     }
 
-    /// Fails if a group without members has committed other offsets since it was planned.
-    pub async fn check_unchanged(&self, cluster: &mut Cluster) -> Result<(), Failure> {
+    /// Plans the same offsets again. Fails if a partition no longer has its new offset, or if a
+    /// group without members has committed others since.
+    pub async fn check_unchanged(
+        &self,
+        cluster: &mut Cluster,
+        spec: &ResetSpec<'_>,
+    ) -> Result<(), Failure> {
+        let fixed = Offsets::from_iter(self.partitions.iter().map(|it| (it.key(), it.to)));
+        let again = ResetSpec { target: Target::Offsets(fixed.clone()), ..*spec };
+        let now = ResetPlan::new(cluster, &again).await?;
+        if let Some(why) = now.beyond_end(&fixed) {
+            let why = format!("the topic has changed since the preview: {why}");
+            return Err(Failure::new(Exit::Failed, why).tip(PREVIEW_AGAIN));
+        }
         if self.members > 0 {
             return Ok(());
         }
-        self.check_previewed(&committed(cluster, &self.group, self.method).await?)
+        let from = self.partitions.iter().filter_map(|it| Some((it.key(), it.from?)));
+        now.check_previewed(&from.collect())
+    }
+
+    /// Describes a partition that ends before its offset in the plan's [`Target::Offsets`].
+    pub fn beyond_end(&self, fixed: &Offsets) -> Option<String> {
+        let change = self.partitions.iter().find(|it| it.to < fixed[&it.key()])?;
+        Some(format!("{} ends at offset {}", change.name(), change.to))
     }
 
     /// Fails unless the plan starts from these offsets.
@@ -161,7 +181,7 @@ impl ResetPlan {
         let (group, partition) = (&self.group, moved.name());
         let why =
             format!("the offset of group {group} in {partition} has changed since the preview");
-        Err(Failure::new(Exit::Failed, why).tip("nothing was changed. Preview the reset again"))
+        Err(Failure::new(Exit::Failed, why).tip(PREVIEW_AGAIN))
     }
 
     /// Stores the offsets, and returns the reset if the coordinator remembers it.
@@ -267,7 +287,14 @@ impl GroupToReset {
         } else if !spec.may_remove_members {
             let flag =
                 if cluster.is_relayed() { "choose \"While it runs\"" } else { "add --running" };
-            require_empty(&group, &format!("reset the group's offsets, or {flag}"))?;
+            // Apache Kafka sends no report, and can't reset a running group.
+            let report = running_reset::last_reset(cluster, spec.group).await?;
+            let or_running = report.as_ref().map(|_| format!(", or {flag}")).unwrap_or_default();
+            require_empty(&group, &format!("reset the group's offsets{or_running}"))?;
+            if report.is_some_and(|report| report.awaits_members) {
+                let tip = format!("{flag}, or stop the members once they are back");
+                return Err(running_reset::awaits_members(spec.group).tip(tip));
+            }
         }
         found.members = group.members.len();
         found.assigned = group.members.into_iter().flat_map(|member| member.partitions).collect();

@@ -93,9 +93,26 @@ pub(crate) async fn last_reset(
     send(cluster, &ResetRequest { group: group.to_owned(), ..ResetRequest::default() }).await
 }
 
+/// Fails if the group only looks empty, because a reset has just removed its members.
+pub async fn require_none_rejoining(cluster: &mut Cluster, group: &str) -> Result<(), Failure> {
+    match last_reset(cluster, group).await? {
+        Some(report) if report.awaits_members => Err(awaits_members(group)),
+        _ => Ok(()),
+    }
+}
+
+pub(super) fn awaits_members(group: &str) -> Failure {
+    let why = format!("group {group} was just reset while it ran, and its members are rejoining");
+    Failure::new(Exit::Failed, why)
+        .tip("stop them once they are back. If they have stopped, try again 45 s after the reset")
+}
+
 /// Returns what a reset would do to this group's clients.
 pub(super) fn warnings(group: &ResetReport) -> Vec<String> {
     let members = match group.members {
+        0 if group.awaits_members => {
+            "the members are still rejoining after the last reset".to_owned()
+        }
         0 => "the group has no members. A consumer that assigns partitions itself, as Flink's \
               does, ignores the reset until it restarts"
             .to_owned(),

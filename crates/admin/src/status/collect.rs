@@ -284,7 +284,12 @@ impl Checks {
                     false => Vec::new(), // the later ones are only counted
                 };
                 let is_share_group = group.kind == crate::group::share::SHARE;
-                let stuck = StuckGroup { stall, member, is_share_group, rebalances };
+                let mut lacks_commit = false;
+                if !is_share_group && self.facts.stuck_groups.len() < CLIENT_FINDINGS_MAX {
+                    let committed = queries::committed(&mut self.cluster, &stall.group_id).await;
+                    lacks_commit = committed.is_ok_and(|it| !it.contains_key(&partition));
+                }
+                let stuck = StuckGroup { stall, member, is_share_group, lacks_commit, rebalances };
                 self.facts.stuck_groups.push(stuck);
             }
         }

@@ -1,6 +1,6 @@
 //! Plans and applies changes of topics' settings and partition counts.
 
-use std::{cmp::Ordering, collections::BTreeMap};
+use std::{cmp::Ordering, collections::BTreeMap, hash::Hash};
 
 use kafka_protocol::messages::{
     CreatePartitionsRequest, create_partitions_request::CreatePartitionsTopic,
@@ -42,6 +42,9 @@ pub struct Plan {
     /// The topics that get more partitions, with their new counts.
     #[serde(skip)]
     partitions: Vec<(String, i32)>,
+    /// The id and the number of partitions of each topic that changes.
+    #[serde(skip)]
+    changed: Vec<(u128, usize)>,
     /// The number of topics that change.
     #[serde(skip)]
     pub topics: u64,
@@ -76,6 +79,7 @@ pub async fn plan(
     let mut plan = Plan {
         settings: Vec::new(),
         partitions: Vec::new(),
+        changed: Vec::new(),
         topics: 0,
         preview,
         schemas_risk: None,
@@ -112,7 +116,10 @@ pub async fn plan(
             plan.preview.warn(name, risk.clone());
             plan.schemas_risk = Some(risk);
         }
-        plan.topics += u64::from(has_settings || has_partitions);
+        if has_settings || has_partitions {
+            plan.topics += 1;
+            plan.changed.push((topic.topic_id.as_u128(), topic.partitions.len()));
+        }
         if let Some(warning) = min_insync_warning(topic, settings, changes, counts.replicas) {
             plan.preview.warn(name, warning);
         }
@@ -178,6 +185,11 @@ impl Plan {
         self.preview.warn(name, KEYS_MOVE);
         self.partitions.push((name.to_owned(), new));
         Ok(true)
+    }
+
+    /// Returns what must still hold when the plan is applied.
+    pub fn promise(&self) -> impl Hash + Eq + use<> {
+        (self.changed.clone(), self.preview.promise())
     }
 
     /// Returns whether the plan changes a setting.

@@ -1,7 +1,7 @@
 //! Prints the preview of a change of settings.
 
 use tidelog_admin::{
-    command_error::Failure,
+    command_error::{Exit, Failure},
     config::preview::{Preview, Row},
     text::{SHOWN_MAX, abbreviated_list, printable},
 };
@@ -34,4 +34,10 @@ pub(crate) fn print_preview(preview: &Preview) -> Result<(), Failure> {
         output::note(&printable(&format!("warning: {kind} {}: {warning}", show_names(names))));
     }
     Ok(())
+}
+
+/// Returns the refusal of a confirmed change whose preview no longer holds.
+pub(crate) fn stale_preview(what: &str) -> Failure {
+    let why = format!("did not change {what}: the cluster has changed since the preview");
+    Failure::new(Exit::Failed, why).tip("run the command again for a new preview")
 }

@@ -18,7 +18,10 @@ use tidelog_admin::{
 use tidelog_client::Cluster;
 use tidelog_types::no_effect_settings;
 
-use super::{NodeSettings, TargetArgs, preview::print_preview};
+use super::{
+    NodeSettings, TargetArgs,
+    preview::{print_preview, stale_preview},
+};
 use crate::{
     cluster_connection::connect,
     connection_flags::{self, for_this_cluster},
@@ -52,10 +55,7 @@ pub(super) async fn run(
         change.is_secret = is_secret(&nodes, &change.key);
     }
     let unknown = Settings::new();
-    let affected: Vec<(i32, &Settings)> = match args.node {
-        Some(id) => vec![(id, nodes.by_id.get(&id).unwrap_or(&unknown))],
-        None => nodes.by_id.iter().map(|(id, settings)| (*id, settings)).collect(),
-    };
+    let affected = affected_nodes(&nodes, args.node, &unknown);
     changes.retain(|change| change.value.is_some() || is_stored(&affected, &resource, &change.key));
     if changes.is_empty() {
         return output::text("nothing to change\n");
@@ -82,10 +82,29 @@ pub(super) async fn run(
     }
     let what = format!("{} of {resource}", count(changes.len() as u64, "setting"));
     if args.change.should_apply(&format!("Change {what}?"))? {
+        if !args.change.yes {
+            cluster.refresh(Some(&[])).await?;
+            let nodes = NodeSettings::fetch(&mut cluster, None).await?;
+            let now = preview(&affected_nodes(&nodes, args.node, &unknown), &resource, &changes);
+            if now.promise() != shown.promise() {
+                return Err(stale_preview(&what));
+            }
+        }
         alter(&mut cluster, &resource, &changes, Mode::Apply).await?;
         output::text(&format!("changed {what}\n"))?;
     }
     Ok(())
+}
+
+fn affected_nodes<'a>(
+    nodes: &'a NodeSettings,
+    only: Option<i32>,
+    unknown: &'a Settings,
+) -> Vec<(i32, &'a Settings)> {
+    match only {
+        Some(id) => vec![(id, nodes.by_id.get(&id).unwrap_or(unknown))],
+        None => nodes.by_id.iter().map(|(id, settings)| (*id, settings)).collect(),
+    }
 }
 
 async fn check_registered(cluster: &Cluster, id: i32) -> Result<(), Failure> {

@@ -21,7 +21,7 @@ use tidelog_admin::{
         partition_buffer::PartitionBuffer,
         topic_reader::{FailedPartition, REFRESH_INTERVAL, ReadLimits, Reader},
     },
-    group::{queries, require_empty, share::SHARE},
+    group::{queries, require_empty, running_reset, share::SHARE},
     offset_argument::{self, Position},
     offset_lookup::{self, Isolation, OffsetRange, Offsets, Partition, select_partitions},
     transaction::show_partitions,
@@ -358,6 +358,7 @@ async fn committed_of_empty_group(
             return Err(failure.tip("use --share-group instead of --group"));
         }
         require_empty(&group, "consume with this group")?;
+        running_reset::require_none_rejoining(cluster, name).await?;
     }
     stable_offsets::stable_committed(cluster, name, partitions).await
 }

@@ -51,7 +51,11 @@ fn to_text(group: &GroupProgress) -> String {
 fn summary(group: &GroupProgress) -> Vec<String> {
     let members = count(group.members.len() as u64, "member");
     let state = group.state.to_lowercase();
-    let mut lines = vec![format!("{}: {}, {members}, {state}", group.group, show_lag(group.lag))];
+    let members = match group.members_rejoining {
+        true => "its members are rejoining after a reset".to_owned(),
+        false => format!("{members}, {state}"),
+    };
+    let mut lines = vec![format!("{}: {}, {members}", group.group, show_lag(group.lag))];
     if group.kind != "classic" {
         lines.push(format!("type: {}", group.kind));
     }

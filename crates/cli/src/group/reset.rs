@@ -61,7 +61,7 @@ pub(super) async fn run(args: &ResetArgs) -> Result<(), Failure> {
     if !args.yes {
         confirm(&format!("Reset the offsets of group {}?", args.group), "nothing is changed")?;
         cluster = connect(&args.brokers).await?;
-        plan.check_unchanged(&mut cluster).await?;
+        plan.check_unchanged(&mut cluster, &spec).await?;
     }
     apply(&mut cluster, args, &plan).await
 }

@@ -10,7 +10,7 @@ use tidelog_admin::{
     },
     text::count,
     topic::{
-        alter::{TargetCounts, plan},
+        alter::{self, TargetCounts},
         counts::replication_factor,
         schemas_topic::require_force,
     },
@@ -20,7 +20,7 @@ use tidelog_client::Cluster;
 use super::AlterArgs;
 use crate::{
     cluster_connection::connect,
-    config::preview::print_preview,
+    config::preview::{print_preview, stale_preview},
     output,
     reassignment::{MovePreview, change_replication_factor, execute::ExitNote},
 };
@@ -44,7 +44,7 @@ pub(super) async fn run(args: &AlterArgs, preview: &mut AlterPreview) -> Result<
     let topics = select_topics(&mut cluster, args).await?;
     let replicas = replication_factor(&mut cluster, args.replicas).await?.map(i16::unsigned_abs);
     let counts = TargetCounts { partitions: args.partitions, replicas, is_for_all: args.all };
-    let mut plan = plan(&mut cluster, counts, &topics, &changes).await?;
+    let mut plan = alter::plan(&mut cluster, counts, &topics, &changes).await?;
     require_force(plan.schemas_risk.take(), args.force)?;
     plan.send(&mut cluster, Mode::ValidateOnly).await?;
     preview.settings = plan.preview.clone();
@@ -69,6 +69,14 @@ pub(super) async fn run(args: &AlterArgs, preview: &mut AlterPreview) -> Result<
         }
     };
     if is_confirmed {
+        if !args.change.yes {
+            cluster.find_topics(&topics).await?;
+            if alter::plan(&mut cluster, counts, &topics, &changes).await?.promise()
+                != plan.promise()
+            {
+                return Err(stale_preview(&what));
+            }
+        }
         plan.send(&mut cluster, Mode::Apply).await?;
         output::text(&format!("changed {what}\n"))?;
     }

@@ -92,11 +92,9 @@ impl Form for ResetGroup {
         };
         let plan = visit.session().await?.plan_reset(&spec).await?;
         if let Target::Offsets(fixed) = &spec.target
-            && let Some(change) = plan.partitions.iter().find(|it| it.to < fixed[&it.key()])
+            && let Some(why) = plan.beyond_end(fixed)
         {
-            let OffsetChange { topic, partition, to, .. } = change;
-            let why = format!("{topic}-{partition} ends at offset {to}; preview again");
-            return Err(PageError::invalid("offsets", why));
+            return Err(PageError::invalid("offsets", format!("{why}; preview again")));
         }
         Ok(ResetPreview {
             from: encode_offsets(&plan.partitions, topic, |change| change.from),
@@ -112,6 +110,9 @@ impl Form for ResetGroup {
         fields: &Fields,
         preview: &ResetPreview,
     ) -> Result<String, PageError> {
+        if fields.get("offsets").trim().is_empty() {
+            return Err(PageError::invalid("offsets", "this field needs the value of a preview"));
+        }
         // A script may send these offsets without the digest of its preview.
         let from = fields.read("from", |text| parse_offsets(text, named_topic(fields)))?;
         if let Some(from) = from.filter(|_| preview.requires_unchanged) {

@@ -232,6 +232,13 @@ fn group_view(visit: &Visit, page: &GroupPage) -> Markup {
     let progress = &page.progress;
     let is_bound = |point: &LagPoint| point.lag.records.exact() != point.lag.records.lower_bound();
     let title = if page.history.iter().any(is_bound) { "Lag, or its lower bound" } else { "Lag" };
+    let members = match progress.members_rejoining {
+        true => Table {
+            empty: "the group is running: its members are rejoining after a reset",
+            ..MEMBERS
+        },
+        false => MEMBERS,
+    };
     html! {
         (layout::heading(visit, &progress.group, &page.changes))
         (layout::warnings(visit, &page.gaps))
@@ -244,7 +251,7 @@ fn group_view(visit: &Visit, page: &GroupPage) -> Markup {
         }
         (layout::figures(progress, FIGURES))
         (charts::section(visit, title, &CHARTS, &page.history, NO_HISTORY))
-        (MEMBERS.render(visit, &progress.members))
+        (members.render(visit, &progress.members))
         @if progress.streams.is_some() { (TASKS.render(visit, &progress.members)) }
         (PARTITIONS.render(visit, &progress.partitions))
         (REBALANCES.render(visit, &progress.rebalances))

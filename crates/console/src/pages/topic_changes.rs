@@ -188,11 +188,8 @@ impl Form for AlterForm {
         (self.summary.id, self.summary.partitions, Vec::from_iter(settings))
     }
 
-    /// The numbers of records in a warning change while the topic is written.
     fn promise(plan: &Plan) -> impl Hash {
-        let warnings = plan.preview.warnings().map(|(warning, _)| warning.to_string());
-        let warnings = warnings.map(|text| text.replace(char::is_numeric, ""));
-        (Vec::from_iter(plan.preview.rows.keys()), Vec::from_iter(warnings))
+        plan.promise()
     }
 
     fn can_apply(_: &Visit, plan: &Plan) -> bool {
@@ -279,7 +276,11 @@ impl Form for DeleteForm {
     fn inputs(&self, visit: &Visit, fields: &Fields) -> Markup {
         let Deletion { records, warning, schemas_risk, .. } = &self.deletion;
         html! {
-            p { "This deletes the topic with " (records.words()) ". It can't be undone." }
+            p {
+                "This deletes the topic with " (records.words())
+                @if records.known > 0 { ", and any that are written until you confirm" }
+                ". It can't be undone."
+            }
             (layout::warnings(visit, warning))
             (input(fields, "name", "Type the topic's name to confirm", ""))
             @if schemas_risk.is_some() { (checkbox(fields, FORCE, FORCE_LABEL)) }

@@ -56,6 +56,12 @@ impl<'a> GroupSummary<'a> {
         assigned.filter_map(|id| Some((metadata.topic_name(id.topic_id)?, id.partition)))
     }
 
+    /// Returns the topics that any member is known to subscribe to.
+    #[must_use]
+    pub fn subscribed_topics(&self) -> BTreeSet<String> {
+        self.entry.subscribed_topics()
+    }
+
     /// Returns the time of the latest assignment, in milliseconds since the epoch.
     #[must_use]
     pub fn assigned_ms(&self) -> Option<i64> {

@@ -12,7 +12,7 @@ use tidelog_tests::{
     wire::{text, topic_name},
 };
 
-use crate::commands::everyday_commands::run;
+use crate::commands::{everyday_commands::run, topic_pages::confirm_after};
 
 const MINUTE_MS: i64 = 60_000;
 
@@ -88,7 +88,7 @@ fn a_group_without_a_commit_in_every_partition_has_a_lower_bound_everywhere() {
     }
 
     // The member may have started at the end of partition 1, but has skipped nothing since.
-    let commit = commit_request("slow", "t", 1, 30).with_member_id(member);
+    let commit = commit_request("slow", "t", 1, 30).with_member_id(member.clone());
     let response = wire.call(&commit.with_generation_id_or_member_epoch(1), 8).expect("a response");
     assert_eq!(response.topics[0].partitions[0].error_code, 0);
     wait_for_lag(&node, "slow", &json!([null, 0]));
@@ -99,6 +99,25 @@ fn a_group_without_a_commit_in_every_partition_has_a_lower_bound_everywhere() {
     run(&node, "seq 7 | tidelog produce t -p 1");
     wait_for_lag(&node, "slow", &json!([null, 7]));
     assert_eq!(node.metric(&series("slow")).ok(), Some(7.0));
+
+    // Without a commit, the record that blocks the member is unknown, so none can be skipped.
+    let status = || run(&node, "tidelog status --stalled-after 1s || true");
+    wait_until("status finds the stuck group", NODE_TIMEOUT, || {
+        status().contains("stuck at or before offset 30 of t-1")
+    });
+    assert!(!status().contains("--skip"), "{}", status());
+
+    // The bound outlasts the member and a rebalance, and ends when the group leaves the topic.
+    leave(&mut wire, "slow", member);
+    run(&node, "seq 1 | tidelog produce t -p 1");
+    wait_for_lag(&node, "slow", &json!([null, 8]));
+    let member = join_alone_with(&mut wire, "slow", "t", &[0, 1]);
+    run(&node, "seq 1 | tidelog produce t -p 1; tidelog topic create u");
+    wait_for_lag(&node, "slow", &json!([null, 9]));
+    assert_eq!(node.metric(&series("slow")).ok(), Some(9.0));
+    leave(&mut wire, "slow", member);
+    join_alone_with(&mut wire, "slow", "u", &[0]);
+    wait_for_lag(&node, "slow", &json!([null, 0]));
 
     // A consumer that never commits raises no alert.
     wait_for_lag(&node, "silent", &json!([null, null]));
@@ -176,6 +195,7 @@ fn an_edit_or_a_commit_leads_to_a_new_preview_but_a_new_record_does_not() {
     assert_eq!(confirm("topic=&to=end&partition=all", fields).0, 303);
     assert_eq!(["t", "u"].map(|topic| committed(&mut wire, "g", topic)), [Some(20); 2]);
 
+    assert_eq!(console.post("groups/g/reset", "to=0&confirm=1").0, 400, "it needs a preview");
     let (status, page) = console.post("groups/g/reset", "topic=t&to=0&partition=3");
     assert!(status == 404 && page.contains("has no partition 3, only 0"), "{page}");
     let (page, _) = preview(&console, "to=2999-01-01T15:00%2B09:00");
@@ -183,6 +203,23 @@ fn an_edit_or_a_commit_leads_to_a_new_preview_but_a_new_record_does_not() {
     for shown in [page, printed] {
         assert!(shown.contains("2999-01-01 15:00:00 +09:00"), "{shown}");
         assert!(shown.contains("time is in the future"), "{shown}");
+    }
+}
+
+#[test]
+fn the_command_resets_only_as_previewed() {
+    let node = Node::start(options());
+    run(&node, "seq 20 | tidelog produce t --create");
+    let recreate = "tidelog topic delete t -y; seq 3 | tidelog produce t --create";
+    for (to, meanwhile, expected, offset) in [
+        ("15", recreate, "t-0 ends at offset 3", None),
+        ("end", "tidelog consume t -g g -n 1", "in t-0 has changed since the preview", Some(1)),
+        ("end", "seq 2 | tidelog produce t", "exit 0", Some(3)),
+    ] {
+        let reset = format!("group reset g --create -t t --to {to}");
+        let output = confirm_after(&node, &reset, meanwhile);
+        assert!(output.contains(expected), "{output}");
+        assert_eq!(committed(&mut node.wire(), "g", "t").filter(|it| *it >= 0), offset);
     }
 }
 
@@ -202,9 +239,13 @@ fn a_running_reset_takes_effect_once_and_protects_the_group_until_its_members_ar
     assert!(undo().contains("'t:0=4'"), "{}", undo());
 
     let (_, page) = console.post("groups/g/delete", "confirm=1");
-    let commands = "! tidelog group delete g --yes; ! tidelog group delete-offsets g -t t --yes";
-    assert!(page.contains("its members are rejoining"), "{page}");
-    assert_eq!(run(&node, commands).matches("its members are rejoining").count(), 2);
+    let commands = "! tidelog group delete g --yes; ! tidelog group delete-offsets g -t t --yes
+        ! tidelog group reset g --to end --yes; ! tidelog consume t -g g; tidelog group describe g";
+    for page in [page, console.get("groups/g").1] {
+        assert!(page.contains("its members are rejoining"), "{page}");
+    }
+    assert_eq!(run(&node, commands).matches("its members are rejoining").count(), 5);
+    assert_eq!(committed(&mut wire, "g", "t"), Some(10));
     let request = DeleteGroupsRequest::default().with_groups_names(vec![group_id("g")]);
     assert_eq!(wire.call(&request, 2).unwrap().results[0].error_code, 68, "NON_EMPTY_GROUP");
 

@@ -24,6 +24,19 @@ fn hidden_fields(page: &str) -> String {
     ["once", "previewed"].map(field).join("&")
 }
 
+/// Runs a command in a terminal, runs `meanwhile` at its prompt, and then confirms. Returns the
+/// command's output, which ends with its exit code.
+pub fn confirm_after(node: &Node, command: &str, meanwhile: &str) -> String {
+    let script = format!(
+        r#"log=$(mktemp); code=0
+        {{ timeout 30 sh -c "until grep -q y/N $log; do sleep 0.05; done"
+          {{ {meanwhile}; }} >&2; echo y
+        }} | SHELL=/bin/sh script -qefc "'$0' {command}" $log || code=$?
+        rm $log; echo "exit $code""#
+    );
+    run(node, &script)
+}
+
 fn partitions(console: &Console) -> Vec<Value> {
     column(&console.json("topics")["topics"], "/partitions")
 }
@@ -64,6 +77,24 @@ fn a_topic_is_altered_only_as_previewed() {
     assert_eq!(confirm(&preview, &corrected).0, 303);
     assert_eq!(partitions(&console), [7]);
     assert_eq!(console.json("topics/t")["config"]["retention.ms"], "172800000");
+}
+
+#[test]
+fn a_command_changes_settings_only_as_previewed() {
+    let node = Node::start(writable());
+    run(&node, "tidelog topic create t");
+    let (alter, set) = ("topic alter t -c retention.ms=10d", "config set log.retention.ms=20d");
+    for (command, meanwhile, is_refused) in [
+        (alter, "tidelog topic delete t -y; tidelog topic create t", true),
+        (alter, "tidelog topic alter t -c retention.ms=30d -y", true),
+        (alter, "seq 3 | tidelog produce t", false),
+        (set, "tidelog config set log.retention.ms=40d -y", true),
+        (set, "true", false),
+    ] {
+        let output = confirm_after(&node, command, meanwhile);
+        assert_eq!(output.contains("has changed since the preview"), is_refused, "{output}");
+        assert!(output.contains(&format!("exit {}", u8::from(is_refused))), "{output}");
+    }
 }
 
 #[test]

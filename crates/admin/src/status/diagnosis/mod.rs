@@ -99,6 +99,8 @@ pub struct StuckGroup {
     pub member: Option<String>,
     /// A share group can't be reset while it runs.
     pub is_share_group: bool,
+    /// Without a commit in the partition, the record that blocks the member may be an earlier one.
+    pub lacks_commit: bool,
     /// Descriptions of the rebalances that may explain the stall, the newest first.
     pub rebalances: Vec<String>,
 }
@@ -265,11 +267,13 @@ fn unready_group(name: &str, reason: &str) -> Finding {
         .with_command(suggest("group describe").operand(name))
 }
 
-fn stuck_group(StuckGroup { stall, member, is_share_group, rebalances }: &StuckGroup) -> Finding {
+fn stuck_group(stuck: &StuckGroup) -> Finding {
+    let StuckGroup { stall, member, is_share_group, lacks_commit, rebalances } = stuck;
     let StalledGroup { group_id, topic, partition, offset, duration } = stall;
     let (offset, duration_text) = (offset.0, show_age(*duration));
+    let at = if *lacks_commit { "at or before" } else { "at" };
     let mut text = format!(
-        "group {group_id} is stuck at offset {offset} of {topic}-{partition}: it has members and \
+        "group {group_id} is stuck {at} offset {offset} of {topic}-{partition}: it has members and \
          unread records, but has committed nothing there for {duration_text}"
     );
     if !rebalances.is_empty() {
@@ -283,7 +287,7 @@ fn stuck_group(StuckGroup { stall, member, is_share_group, rebalances }: &StuckG
              it",
         )
         .with_command(suggest("group describe").operand(group_id)),
-        Some(member) if *is_share_group => Finding::new(
+        Some(member) if *is_share_group || *lacks_commit => Finding::new(
             Kind::GroupStuck,
             text,
             format!("read the logs of its consumers, such as {member}, and restart the stuck ones"),

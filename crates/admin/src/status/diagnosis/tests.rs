@@ -491,7 +491,13 @@ fn stall_group(facts: &mut StatusFacts, duration: Duration, member: Option<&str>
     let stall = StalledGroup { group_id, topic, partition: 0, offset: Offset(7), duration };
     let rebalances = vec!["12:00: session expired, app at host".to_owned()];
     let member = member.map(str::to_owned);
-    facts.stuck_groups.push(StuckGroup { stall, member, is_share_group: false, rebalances });
+    facts.stuck_groups.push(StuckGroup {
+        stall,
+        member,
+        is_share_group: false,
+        lacks_commit: false,
+        rebalances,
+    });
 }
 
 #[test]

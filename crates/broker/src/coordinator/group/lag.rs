@@ -22,7 +22,7 @@ use tidelog_types::{Clock, Offset, TopicId, TopicIdPartition};
 use tokio::runtime::{Builder, Runtime};
 
 use super::{
-    lag_coverage::UncommittedByTopic,
+    lag_coverage::{self, UncommittedByTopic},
     lag_offset_lookup,
     lag_selection::{GroupOffset, LagInput, OffsetKind, Reader},
     stall_detector::{MemberPosition, StallDetector},
@@ -103,10 +103,6 @@ impl Lag {
         self.high_watermark.0.saturating_sub(self.offset.0).max(0)
     }
 
-    fn is_bound(&self) -> bool {
-        matches!(self.position, GroupPosition::NotAfter(_))
-    }
-
     fn progress(&self, cache: &UnreadCache) -> PartitionProgress {
         let found = cache.get(&self.series).filter(|(from, _)| *from == self.next());
         let first_unread = match found.map(|(_, record)| record) {
@@ -125,10 +121,6 @@ impl Lag {
     /// Returns the position of the member that consumes the partition, if the group has one.
     fn member_position(&self, cache: &UnreadCache) -> Option<MemberPosition> {
         let Reader::Member(member) = self.reader else { return None };
-        // A stall's remedy names the record that blocks the member, which a bound doesn't know.
-        if self.is_bound() {
-            return None;
-        }
         let readable = cache.get(&self.series).filter(|(_, record)| record.is_stable);
         Some(MemberPosition {
             series: self.series.clone(),
@@ -159,7 +151,7 @@ impl LagMeter {
         for input in queue {
             let (has_changed, dormant) = match input {
                 Some(input) => {
-                    current = current.followed_by(input.offsets, input.uncommitted);
+                    current = current.followed_by(input.offsets, input.uncommitted, &input.left);
                     runtime.block_on(self.refresh(&mut current));
                     omitted = input.omitted;
                     (true, input.dormant)
@@ -207,7 +199,7 @@ impl LagMeter {
         }
         for ((_, topic), partitions) in uncommitted.iter_mut() {
             if let Some(topic) = logs.get(topic.as_str()) {
-                partitions.observe(&topic.partitions);
+                partitions.observe(topic.topic_id, &topic.partitions);
             }
         }
         let bounds = uncommitted.iter().flat_map(|(key, partitions)| partitions.bounds(key));
@@ -308,12 +300,13 @@ impl LagMeter {
 
 impl Measurement {
     /// Begins the next measurement.
-    fn followed_by(self, offsets: Vec<GroupOffset>, mut next: UncommittedByTopic) -> Measurement {
-        for (key, partitions) in &mut next {
-            if let Some(earlier) = self.uncommitted.get(key) {
-                partitions.inherit(earlier);
-            }
-        }
+    fn followed_by(
+        self,
+        offsets: Vec<GroupOffset>,
+        mut next: UncommittedByTopic,
+        left: &BTreeSet<GroupTopic>,
+    ) -> Measurement {
+        lag_coverage::inherit(&mut next, self.uncommitted, &offsets, left);
         Measurement { offsets, uncommitted: next, ..Measurement::default() }
     }
 

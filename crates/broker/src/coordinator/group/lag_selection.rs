@@ -12,10 +12,11 @@ use std::{
 use tidelog_coordinator::GroupSummary;
 use tidelog_types::Offset;
 
-use super::lag_coverage::{Uncommitted, UncommittedByTopic};
+use super::lag_coverage::{NotedEnds, Uncommitted, UncommittedByTopic};
+use crate::metrics::activity::lag_history::GroupTopic;
 
 /// The maximum number of committed offsets in one measurement, over all groups.
-const OFFSETS_MAX: usize = 100_000;
+pub(super) const OFFSETS_MAX: usize = 100_000;
 /// Every measurement covers this many offsets of idle groups, the latest commits first. The other
 /// idle groups are *dormant*.
 const IDLE_OFFSETS_MIN: usize = 2_000;
@@ -67,6 +68,8 @@ pub(crate) enum Reader {
 pub(crate) struct LagInput {
     pub offsets: Vec<GroupOffset>,
     pub uncommitted: UncommittedByTopic,
+    /// The topics in which a stable group has offsets, but which it no longer reads.
+    pub left: BTreeSet<GroupTopic>,
     /// The offsets of dormant groups, unless their earlier measurement stays. They get no series.
     pub dormant: Option<Vec<GroupOffset>>,
     /// The number of committed offsets that are not in `offsets`.
@@ -103,33 +106,48 @@ pub(super) fn select(
         omitted += group.offsets_len().saturating_sub(added);
     }
     let dormant = (with_dormant || idle_left > 0).then_some(dormant);
-    LagInput { offsets, uncommitted: uncommitted(&groups), dormant, omitted }
+    let (uncommitted, left) = uncommitted(&groups);
+    LagInput { offsets, uncommitted, left, dormant, omitted }
 }
 
-/// Returns the assigned partitions without an offset, up to the limit of a measurement.
-fn uncommitted(groups: &[GroupSummary<'_>]) -> UncommittedByTopic {
+/// Returns the assigned partitions without an offset, up to the limit of a measurement, and the
+/// topics that their groups have left.
+fn uncommitted(groups: &[GroupSummary<'_>]) -> (UncommittedByTopic, BTreeSet<GroupTopic>) {
+    let mut left = BTreeSet::new();
     let (mut found, mut room) = (UncommittedByTopic::new(), OFFSETS_MAX);
     for group in groups.iter().filter(|group| group.members > 0) {
         let committed =
             BTreeSet::from_iter(group.offsets().map(|(topic, index, _)| (topic, index)));
-        let mut by_topic: BTreeMap<&str, BTreeMap<i32, Option<Offset>>> = BTreeMap::new();
-        let missing = group.assigned_partitions().filter(|it| !committed.contains(it));
+        let mut by_topic: BTreeMap<&str, BTreeMap<i32, NotedEnds>> = BTreeMap::new();
+        let assigned = Vec::from_iter(group.assigned_partitions());
+        let missing = assigned.iter().copied().filter(|it| !committed.contains(it));
         for (topic, partition) in missing.take(room) {
-            by_topic.entry(topic).or_default().insert(partition, None);
+            by_topic.entry(topic).or_default().insert(partition, NotedEnds::default());
             room -= 1;
         }
         // A share group starts in a partition only when a member first fetches from it.
         let has_started = group.state == "Stable" && group.group_type != SHARE;
-        for (topic, first_ends) in by_topic {
+        let mut unread = BTreeSet::from_iter(committed.iter().map(|(topic, _)| *topic));
+        for (topic, _) in &assigned {
+            unread.remove(topic);
+        }
+        // Between the rounds of a cooperative rebalance, a topic may have no owner.
+        if has_started && !unread.is_empty() {
+            let subscribed = group.subscribed_topics();
+            unread.retain(|topic| !subscribed.contains(*topic));
+            left.extend(unread.into_iter().map(|it| (Arc::from(group.group_id), it.to_owned())));
+        }
+        for (topic, ends) in by_topic {
             let uncommitted = Uncommitted {
                 assigned_ms: group.assigned_ms().filter(|_| has_started),
                 commits_in_topic: committed.range((topic, 0)..(topic, i32::MAX)).next().is_some(),
-                first_ends,
+                ends,
+                ..Uncommitted::default()
             };
             found.insert((group.group_id.into(), topic.to_owned()), uncommitted);
         }
     }
-    found
+    (found, left)
 }
 
 fn offsets_of(group: &GroupSummary<'_>, is_idle: bool) -> impl Iterator<Item = GroupOffset> {
