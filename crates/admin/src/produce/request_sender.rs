@@ -41,6 +41,9 @@ const ACKS_ALL: i16 = -1;
 const IN_FLIGHT_MAX: usize = 5;
 /// After a slower attempt, further requests could time out while they wait for the first.
 const FAST_ATTEMPT_MAX: Duration = Duration::from_secs(1);
+/// Kafka forgets a producer by its last record's timestamp, by default after a day. This leaves
+/// room for a lower `producer.id.expiration.ms`.
+const REMEMBERED_AGE_MS_MAX: i64 = 3_600_000;
 const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
 
 /// An idempotent producer for one topic. The producer id lets brokers deduplicate retries.
@@ -56,6 +59,8 @@ pub struct Writer {
     is_pipelining: bool,
     /// Whether the topic has rejected a batch of the usual size, as it will reject the next ones.
     has_split: bool,
+    /// Whether a copied record was so old that a broker may forget this producer at any time.
+    may_be_forgotten: bool,
     /// A size that the topic has allowed for a batch, or `usize::MAX` if its limit can't be read.
     allowed_bytes: usize,
     /// How many requests are encoded at the same time.
@@ -121,6 +126,7 @@ impl Writer {
             sequences: BTreeMap::new(),
             is_pipelining: false,
             has_split: false,
+            may_be_forgotten: false,
             allowed_bytes: BATCH_BYTES + BATCH_HEADER_LEN,
             encoding_max: available_parallelism().map_or(1, NonZero::get).min(IN_FLIGHT_MAX),
             written: BTreeMap::new(),
@@ -146,6 +152,7 @@ impl Writer {
     /// # Errors
     /// Reports the lines that were not written or are in doubt. No later lines were sent.
     pub async fn write(&mut self, mut queues: Queues) -> Result<(), IncompleteWrite> {
+        self.may_be_forgotten |= has_old_record(&queues, super::now_ms());
         let mut deadline = self.cluster.retry.start();
         while !queues.is_empty() {
             let (mut retriable, mut fatal) = (None, None);
@@ -188,12 +195,18 @@ impl Writer {
                 queue[*position].is_in_doubt = true;
             }
         }
+        let is_written = |outcome: &&ProduceOutcome| matches!(outcome, ProduceOutcome::Written(_));
+        let is_overtaken = outcomes.values().skip_while(is_written).any(|it| is_written(&it));
         for outcome in outcomes.into_values() {
             let batch = queue.front_mut().expect("a sent batch must still be queued");
             match outcome {
                 ProduceOutcome::Written(base_offset) => {
                     self.record_written(partition, base_offset, batch);
                     queue.pop_front();
+                }
+                // The broker has taken a later batch, which other sequence numbers could double.
+                ProduceOutcome::TooLarge(failure) if is_overtaken => {
+                    return Some(Obstacle::Fatal(failure.with_lines(batch)));
                 }
                 ProduceOutcome::TooLarge(failure) => {
                     let Some(second) = batch.split() else {
@@ -311,10 +324,10 @@ impl Writer {
     }
 
     /// Only sequence numbers keep a batch from overtaking a rejected one, and Kafka accepts any
-    /// number in a producer's first batch.
+    /// number from a producer that it doesn't know yet, or has forgotten.
     fn in_flight_max(&self, partition: i32) -> usize {
         let is_ordered = self.is_idempotent() && self.sequences.contains_key(&partition);
-        if is_ordered && !self.has_split { IN_FLIGHT_MAX } else { 1 }
+        if is_ordered && !self.has_split && !self.may_be_forgotten { IN_FLIGHT_MAX } else { 1 }
     }
 
     fn is_idempotent(&self) -> bool {
@@ -459,6 +472,11 @@ fn plan_requests(
     requests
 }
 
+fn has_old_record(queues: &Queues, now_ms: i64) -> bool {
+    let mut records = queues.values().flatten().flat_map(|batch| batch.records.iter());
+    records.any(|record| record.timestamp_ms.is_some_and(|it| it < now_ms - REMEMBERED_AGE_MS_MAX))
+}
+
 /// Sequence numbers wrap to 0 after `i32::MAX`.
 fn sequence_after(sequence: i32, batch: &Batch) -> i32 {
     sequence.wrapping_add(batch.records.len() as i32) & i32::MAX
@@ -518,6 +536,16 @@ fn classify_partition(partition: i32, response: &PartitionProduceResponse) -> Pr
 mod tests {
     use super::*;
     use crate::produce::NewRecord;
+
+    #[test]
+    fn one_old_timestamp_may_make_a_broker_forget_the_producer() {
+        let now_ms = 10 * REMEMBERED_AGE_MS_MAX;
+        for (timestamps, expected) in [([now_ms, now_ms - 1], false), ([now_ms, 0], true)] {
+            let record = |time| NewRecord { timestamp_ms: Some(time), ..NewRecord::default() };
+            let queues = [(0, [Batch::new(timestamps.map(record).into())].into())].into();
+            assert_eq!(has_old_record(&queues, now_ms), expected, "{timestamps:?}");
+        }
+    }
 
     #[test]
     fn requests_are_limited_in_size_and_keep_each_partitions_order() {
