@@ -42,9 +42,9 @@ pub struct Plan {
     /// The topics that get more partitions, with their new counts.
     #[serde(skip)]
     partitions: Vec<(String, i32)>,
-    /// The id and the number of partitions of each topic that changes.
+    /// The number of partitions of each topic that changes.
     #[serde(skip)]
-    changed: Vec<(u128, usize)>,
+    changed: Vec<usize>,
     /// The number of topics that change.
     #[serde(skip)]
     pub topics: u64,
@@ -118,7 +118,7 @@ pub async fn plan(
         }
         if has_settings || has_partitions {
             plan.topics += 1;
-            plan.changed.push((topic.topic_id.as_u128(), topic.partitions.len()));
+            plan.changed.push(topic.partitions.len());
         }
         if let Some(warning) = min_insync_warning(topic, settings, changes, counts.replicas) {
             plan.preview.warn(name, warning);

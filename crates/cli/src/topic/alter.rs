@@ -12,6 +12,7 @@ use tidelog_admin::{
     topic::{
         alter::{self, TargetCounts},
         counts::replication_factor,
+        describe::topic_ids,
         schemas_topic::require_force,
     },
 };
@@ -44,6 +45,7 @@ pub(super) async fn run(args: &AlterArgs, preview: &mut AlterPreview) -> Result<
     let topics = select_topics(&mut cluster, args).await?;
     let replicas = replication_factor(&mut cluster, args.replicas).await?.map(i16::unsigned_abs);
     let counts = TargetCounts { partitions: args.partitions, replicas, is_for_all: args.all };
+    let ids = if args.change.yes { None } else { Some(topic_ids(&cluster, &topics).await?) };
     let mut plan = alter::plan(&mut cluster, counts, &topics, &changes).await?;
     require_force(plan.schemas_risk.take(), args.force)?;
     plan.send(&mut cluster, Mode::ValidateOnly).await?;
@@ -69,11 +71,10 @@ pub(super) async fn run(args: &AlterArgs, preview: &mut AlterPreview) -> Result<
         }
     };
     if is_confirmed {
-        if !args.change.yes {
+        if let Some(ids) = ids {
             cluster.find_topics(&topics).await?;
-            if alter::plan(&mut cluster, counts, &topics, &changes).await?.promise()
-                != plan.promise()
-            {
+            let now = alter::plan(&mut cluster, counts, &topics, &changes).await?;
+            if now.promise() != plan.promise() || topic_ids(&cluster, &topics).await? != ids {
                 return Err(stale_preview(&what));
             }
         }
