@@ -18,7 +18,7 @@ const GROUPS: usize = 1000;
 /// Builds an offset commit from a client that has no group generation.
 fn commit(group: usize, partitions: i32) -> GroupRequest {
     let offset = |partition| OffsetToCommit {
-        topic: "orders".to_owned(),
+        topic: "orders".into(),
         topic_id: TopicId::ZERO,
         partition,
         offset: Offset(1_000_000),

@@ -104,7 +104,7 @@ pub struct DescribedModernMember {
     /// What the member has reported about itself.
     pub subscription: Arc<MemberSubscription>,
     /// The partitions that the member owns, including those that it is revoking.
-    pub owned: Partitions,
+    pub owned: Arc<Partitions>,
     /// The partitions that the member will own.
     pub target: Arc<Partitions>,
 }

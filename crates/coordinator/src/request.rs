@@ -1,6 +1,6 @@
 //! The requests and responses of a group shard, independent of API versions.
 
-use std::{sync::Arc, time::Duration};
+use std::{borrow::Cow, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use tidelog_types::backup::RestoredOffsets;
@@ -421,7 +421,7 @@ pub struct VerificationGuard(pub(crate) CoordinatorPosition);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OffsetToCommit {
     /// The topic name.
-    pub topic: String,
+    pub topic: Arc<str>,
     /// The topic's id, which distinguishes it from a later topic with the same name.
     pub topic_id: TopicId,
     /// The partition index.
@@ -500,7 +500,7 @@ pub struct DeleteOffsets {
     /// The group id.
     pub group_id: String,
     /// The topic partitions whose offsets are deleted.
-    pub partitions: Vec<(String, i32)>,
+    pub partitions: Vec<(Arc<str>, i32)>,
 }
 
 /// A ListGroups request.
@@ -518,7 +518,7 @@ pub struct ListedGroup {
     /// The group id.
     pub group_id: String,
     /// The protocol type. Empty for a group that only stores offsets.
-    pub protocol_type: String,
+    pub protocol_type: Cow<'static, str>,
     /// `Empty`, `PreparingRebalance`, `CompletingRebalance`, `Assigning`, `Reconciling`,
     /// `NotReady` or `Stable`.
     pub state: &'static str,
@@ -532,9 +532,9 @@ pub struct DescribedGroup {
     /// `Empty`, `PreparingRebalance`, `CompletingRebalance`, `Stable` or `Dead`.
     pub state: &'static str,
     /// The protocol type. Empty for a group that only stores offsets.
-    pub protocol_type: String,
+    pub protocol_type: Arc<str>,
     /// The chosen assignor; empty unless the group is stable.
-    pub protocol_name: String,
+    pub protocol_name: Arc<str>,
     /// The group's members.
     pub members: Vec<DescribedMember>,
 }
@@ -543,13 +543,13 @@ pub struct DescribedGroup {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DescribedMember {
     /// The member id.
-    pub member_id: String,
+    pub member_id: Arc<str>,
     /// The instance id, if the member is static.
-    pub group_instance_id: Option<String>,
+    pub group_instance_id: Option<Arc<str>>,
     /// The `client.id` with which the member joined.
-    pub client_id: String,
+    pub client_id: Arc<str>,
     /// The client's address.
-    pub client_host: String,
+    pub client_host: Arc<str>,
     /// The member's metadata for the selected protocol; empty unless the group is stable.
     pub metadata: Bytes,
     /// The member's last assignment; empty while a new one is being computed or if it has none.

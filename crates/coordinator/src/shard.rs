@@ -282,8 +282,9 @@ impl GroupShard {
             GroupRequest::DeleteOffsets(request) => self.plan_delete_offsets(id, request, now),
             GroupRequest::List(request) => {
                 let groups = self.groups.iter();
-                let listed = groups.filter_map(|(id, entry)| entry.listed(id, request));
-                self.respond(id, GroupResponse::List(listed.collect()))
+                let mut listed = Vec::with_capacity(groups.len());
+                listed.extend(groups.filter_map(|(id, entry)| entry.listed(id, request)));
+                self.respond(id, GroupResponse::List(listed))
             }
             GroupRequest::Describe { group_id } => {
                 let group = self.group(group_id).ok_or(ErrorCode::GroupIdNotFound);
@@ -359,6 +360,32 @@ impl GroupShard {
             Event::Volatile(Volatile(ShardChange::Swept { up_to, next })) => {
                 self.sweep = Some((*next, up_to.clone()));
             }
+        }
+    }
+
+    /// Applies a plan's events in order. Consecutive offsets share the update of their group.
+    pub fn replay_all(&mut self, events: &[Event]) {
+        let continues = |a: &Event, b: &Event| {
+            committing_group(a).is_some_and(|group_id| Some(group_id) == committing_group(b))
+        };
+        for run in events.chunk_by(continues) {
+            let Some((group_id, _)) = committing_group(&run[0]) else {
+                self.replay(&run[0]);
+                continue;
+            };
+            self.with_group(group_id, |entry| {
+                for event in run {
+                    if let Event::Record(GroupRecord::OffsetCommit {
+                        topic,
+                        partition,
+                        value,
+                        ..
+                    }) = event
+                    {
+                        entry.offsets.replay(topic, *partition, value.as_ref());
+                    }
+                }
+            });
         }
     }
 
@@ -582,8 +609,9 @@ impl GroupShard {
                 offsets::delete(group_id, &entry.protected_topics()?, &entry.offsets, request);
             let accepted = request.partitions.iter().zip(&codes);
             let accepted = accepted.filter(|(_, code)| **code == ErrorCode::None);
-            let topics = accepted.map(|((topic, _), _)| topic.as_str()).collect();
-            let planned = self.plan_lost_offsets(group_id, topics);
+            let mut topics = Vec::from_iter(accepted.map(|((topic, _), _)| &**topic));
+            topics.dedup();
+            let planned = self.plan_lost_offsets(group_id, topics.into_iter().collect());
             Ok((planned.with_records(self.with_new_counts(group_id, records)), codes))
         });
         match deleted {
@@ -729,6 +757,17 @@ impl Planned {
         self.replies.extend(other.replies);
         self.rebalances.extend(other.rebalances);
         self.growth.bytes += other.growth.bytes;
+    }
+}
+
+/// Returns the group of an offset's record, and whether the record is a tombstone. Tombstones may
+/// remove the group, so a later commit must not share their update.
+fn committing_group(event: &Event) -> Option<(&Arc<str>, bool)> {
+    match event {
+        Event::Record(GroupRecord::OffsetCommit { group_id, value, .. }) => {
+            Some((group_id, value.is_none()))
+        }
+        _ => None,
     }
 }
 

@@ -313,7 +313,7 @@ fn join(member_id: String, random: &mut StdRng) -> GroupRequest {
 
 pub fn offset(offset: i64, metadata: &MetadataImage) -> OffsetToCommit {
     OffsetToCommit {
-        topic: TOPIC.to_owned(),
+        topic: TOPIC.into(),
         topic_id: metadata.topics().get(TOPIC).map(|topic| topic.topic_id()).unwrap_or_default(),
         partition: 0,
         offset: planted_bugs::committed_offset(PlantedBug::OffsetCommitLost, Offset(offset)),

@@ -40,6 +40,40 @@ struct TopicOffsets {
     notes: Option<Arc<OffsetNotes>>,
 }
 
+/// Looks up many offsets of a group. It searches for a topic only when the topic changes.
+pub(crate) struct OffsetCursor<'a> {
+    offsets: &'a Offsets,
+    current: Option<(&'a Arc<str>, &'a TopicOffsets)>,
+}
+
+impl<'a> OffsetCursor<'a> {
+    /// As [`Offsets::get`].
+    pub(crate) fn get(&mut self, topic: &str, partition: i32) -> Option<&'a OffsetCommitValue> {
+        self.seek(topic)?.partitions.get(&partition)
+    }
+
+    /// As [`Offsets::notes`].
+    pub(crate) fn notes(&mut self, topic: &str) -> Option<&'a Arc<OffsetNotes>> {
+        self.seek(topic)?.notes.as_ref()
+    }
+
+    /// Returns the additional memory needed to store or replace one offset.
+    fn growth_of(&mut self, topic: &str, partition: i32, value: &OffsetCommitValue) -> usize {
+        let Some(TopicOffsets { partitions, .. }) = self.seek(topic) else {
+            return TOPIC_BYTES + topic.len() + offset_bytes(value);
+        };
+        let before = partitions.get(&partition).map_or(0, offset_bytes);
+        offset_bytes(value).saturating_sub(before)
+    }
+
+    fn seek(&mut self, topic: &str) -> Option<&'a TopicOffsets> {
+        if self.current.is_none_or(|(name, _)| **name != *topic) {
+            self.current = self.offsets.committed.get_key_value(topic);
+        }
+        Some(self.current?.1)
+    }
+}
+
 impl TopicOffsets {
     fn insert(
         &mut self,
@@ -158,13 +192,8 @@ impl Offsets {
         self.memory_bytes + self.pending.memory_bytes()
     }
 
-    /// Returns the additional memory needed to store or replace one offset.
-    fn growth_of(&self, topic: &str, partition: i32, value: &OffsetCommitValue) -> usize {
-        let Some(TopicOffsets { partitions, .. }) = self.committed.get(topic) else {
-            return TOPIC_BYTES + topic.len() + offset_bytes(value);
-        };
-        let before = partitions.get(&partition).map_or(0, offset_bytes);
-        offset_bytes(value).saturating_sub(before)
+    pub(crate) fn cursor(&self) -> OffsetCursor<'_> {
+        OffsetCursor { offsets: self, current: None }
     }
 
     /// Returns whether there are neither committed nor pending offsets.
@@ -178,12 +207,12 @@ impl Offsets {
     }
 
     pub(crate) fn get(&self, topic: &str, partition: i32) -> Option<&OffsetCommitValue> {
-        self.committed.get(topic)?.partitions.get(&partition)
+        self.cursor().get(topic, partition)
     }
 
     /// Returns a topic's notes, unless all its offsets were stored without them.
     pub(crate) fn notes(&self, topic: &str) -> Option<&Arc<OffsetNotes>> {
-        self.committed.get(topic)?.notes.as_ref()
+        self.cursor().notes(topic)
     }
 
     pub(crate) fn reset_mark(&self, topic: &str, partition: i32) -> Option<&ResetMark> {
@@ -301,18 +330,14 @@ pub(crate) fn commit(
 ) -> (Vec<GroupRecord>, Vec<ErrorCode>) {
     let mut records = Vec::with_capacity(request.offsets.len());
     let mut codes = Vec::with_capacity(request.offsets.len());
-    let mut topic: Arc<str> = Arc::default();
     for offset in &request.offsets {
         if !metadata_fits(settings, offset) {
             codes.push(ErrorCode::OffsetMetadataTooLarge);
             continue;
         }
-        if *topic != *offset.topic {
-            topic = offset.topic.as_str().into();
-        }
         records.push(GroupRecord::OffsetCommit {
             group_id: group_id.clone(),
-            topic: topic.clone(),
+            topic: offset.topic.clone(),
             partition: offset.partition,
             value: Some(to_record(request, offset, now)),
         });
@@ -324,7 +349,7 @@ pub(crate) fn commit(
 /// Returns an upper bound on the memory that a commit's records add to a group's offsets.
 pub(crate) fn growth_of(offsets: Option<&Offsets>, records: &[GroupRecord]) -> usize {
     let none = Offsets::default();
-    let offsets = offsets.unwrap_or(&none);
+    let mut offsets = offsets.unwrap_or(&none).cursor();
     let growth = records.iter().map(|record| match record {
         GroupRecord::OffsetCommit { topic, partition, value: Some(value), .. } => {
             offsets.growth_of(topic, *partition, value)
@@ -409,24 +434,21 @@ pub(crate) fn delete(
     offsets: &Offsets,
     request: &DeleteOffsets,
 ) -> (Vec<GroupRecord>, Vec<ErrorCode>) {
-    let mut records = Vec::new();
+    let mut records = Vec::with_capacity(request.partitions.len());
     let mut codes = Vec::with_capacity(request.partitions.len());
-    let mut shared_topic: Arc<str> = Arc::default();
+    let mut stored = offsets.cursor();
     for (topic, partition) in &request.partitions {
         if subscription.has(topic) {
             codes.push(ErrorCode::GroupSubscribedToTopic);
             continue;
         }
         // OffsetFetch shows an offset for an added partition too.
-        let is_added = offsets.notes(topic).is_some_and(|notes| *partition >= notes.first_added);
+        let is_added = stored.notes(topic).is_some_and(|notes| *partition >= notes.first_added);
         if is_added
-            || offsets.get(topic, *partition).is_some()
+            || stored.get(topic, *partition).is_some()
             || offsets.pending.contains(topic, *partition)
         {
-            if *shared_topic != **topic {
-                shared_topic = topic.as_str().into();
-            }
-            records.push(tombstone(group_id, &shared_topic, *partition));
+            records.push(tombstone(group_id, topic, *partition));
         }
         codes.push(ErrorCode::None);
     }

@@ -203,10 +203,21 @@ impl GroupRecord {
     /// Encodes the record's key and value for the log.
     #[must_use]
     pub fn encode(&self) -> (Bytes, Option<Bytes>) {
+        self.encode_in(&mut BytesMut::new())
+    }
+
+    /// As [`GroupRecord::encode`]. An offset's key and value are split off `buffer`, so that the
+    /// records of a commit share their allocations.
+    ///
+    /// # Panics
+    /// If `buffer` isn't empty.
+    #[must_use]
+    pub fn encode_in(&self, buffer: &mut BytesMut) -> (Bytes, Option<Bytes>) {
+        assert!(buffer.is_empty(), "a record must be encoded in an empty buffer");
         match self {
             GroupRecord::OffsetCommit { group_id, topic, partition, value } => (
-                encode_offset_key(group_id, topic, *partition),
-                value.as_ref().map(OffsetCommitValue::encode),
+                encode_offset_key(buffer, group_id, topic, *partition),
+                value.as_ref().map(|value| value.encode(buffer)),
             ),
             GroupRecord::GroupMetadata { group_id, value } => {
                 (encode_group_key(group_id), value.as_ref().map(GroupMetadataValue::encode))
@@ -254,14 +265,14 @@ impl GroupRecord {
     }
 }
 
-fn encode_offset_key(group_id: &str, topic: &str, partition: i32) -> Bytes {
-    let mut key = BytesMut::with_capacity(2 + 2 + group_id.len() + 2 + topic.len() + 4);
+fn encode_offset_key(key: &mut BytesMut, group_id: &str, topic: &str, partition: i32) -> Bytes {
+    key.reserve(2 + 2 + group_id.len() + 2 + topic.len() + 4);
     key.put_i16(OFFSET_COMMIT_KEY);
-    let mut writer = Writer::non_flexible(&mut key);
+    let mut writer = Writer::non_flexible(key);
     writer.string(group_id);
     writer.string(topic);
     key.put_i32(partition);
-    key.freeze()
+    key.split().freeze()
 }
 
 fn encode_group_key(group_id: &str) -> Bytes {
@@ -282,15 +293,15 @@ impl OffsetCommitValue {
         }
     }
 
-    fn encode(&self) -> Bytes {
+    fn encode(&self, value: &mut BytesMut) -> Bytes {
         let version = self.version();
-        let mut value = BytesMut::with_capacity(80 + self.metadata.len());
+        value.reserve(80 + self.metadata.len());
         value.put_i16(version);
         value.put_i64(self.offset.0);
         if version >= 3 {
             value.put_i32(self.leader_epoch.0);
         }
-        Writer::new(&mut value, version >= FLEXIBLE_VALUE).string(&self.metadata);
+        Writer::new(value, version >= FLEXIBLE_VALUE).string(&self.metadata);
         value.put_i64(self.commit_timestamp_ms);
         if let Some(expire_timestamp_ms) = self.expire_timestamp_ms {
             value.put_i64(expire_timestamp_ms);
@@ -302,31 +313,31 @@ impl OffsetCommitValue {
                 } else if let Some(notes) = &self.notes {
                     // The decoder finds the topic id only if 0 or 16 bytes follow it.
                     value.put_u32(NOTES_TAG as u32);
-                    OffsetNotes { reset: None, ..**notes }.encode(&mut value);
+                    OffsetNotes { reset: None, ..**notes }.encode(value);
                 }
             }
         }
         if version >= FLEXIBLE_VALUE {
-            let mut writer = Writer::new(&mut value, true);
+            let mut writer = Writer::new(value, true);
             let has_origin = self.origin != OffsetOrigin::Client;
             writer.uvarint(1 + u64::from(has_origin) + u64::from(self.notes.is_some()));
             writer.uvarint(TOPIC_ID_TAG);
             writer.uvarint(self.topic_id.0.len() as u64);
             value.put_slice(&self.topic_id.0);
             if let Some((tag, copied)) = self.origin_field() {
-                let mut writer = Writer::new(&mut value, true);
+                let mut writer = Writer::new(value, true);
                 writer.uvarint(tag);
                 writer.uvarint(copied.map_or(0, |_| 8));
                 copied.into_iter().for_each(|copied| value.put_i64(copied));
             }
             if let Some(notes) = &self.notes {
-                let mut writer = Writer::new(&mut value, true);
+                let mut writer = Writer::new(value, true);
                 writer.uvarint(NOTES_TAG);
                 writer.uvarint(notes.encoded_len() as u64);
-                notes.encode(&mut value);
+                notes.encode(value);
             }
         }
-        value.freeze()
+        value.split().freeze()
     }
 
     /// Returns the origin's tag, and the offset that its field holds.

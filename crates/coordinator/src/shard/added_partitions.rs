@@ -117,11 +117,12 @@ impl GroupShard {
         let group_id = Arc::clone(group_id);
         let rule = LazyCell::new(|| self.metadata.group_config(&group_id).consumer_read_from_start);
         let subscriptions = CachedSubscriptions::default();
+        let mut stored = entry.offsets.cursor();
         for record in records {
             let GroupRecord::OffsetCommit { topic, value: Some(value), .. } = record else {
                 continue;
             };
-            value.notes = entry.offsets.notes(topic).cloned().or_else(|| {
+            value.notes = stored.notes(topic).cloned().or_else(|| {
                 let (topic_id, count) =
                     self.metadata.topic(topic).filter(|(id, _)| *id == value.topic_id)?;
                 let first_added = entry.first_added(topic, topic_id, *rule, &subscriptions);
@@ -148,11 +149,16 @@ impl GroupShard {
         tombstones: Vec<GroupRecord>,
     ) -> Vec<GroupRecord> {
         let mut deleted: BTreeMap<&Arc<str>, BTreeSet<i32>> = BTreeMap::new();
-        for record in &tombstones {
-            if let GroupRecord::OffsetCommit { topic, partition, value, .. } = record {
-                assert_eq!(*value, None, "a deletion stores an offset");
-                deleted.entry(topic).or_default().insert(*partition);
-            }
+        let keys = Vec::from_iter(tombstones.iter().filter_map(|record| {
+            let GroupRecord::OffsetCommit { topic, partition, value, .. } = record else {
+                return None;
+            };
+            assert_eq!(*value, None, "a deletion stores an offset");
+            Some((topic, *partition))
+        }));
+        for of_topic in keys.chunk_by(|a, b| a.0 == b.0) {
+            let partitions = of_topic.iter().map(|(_, partition)| *partition);
+            deleted.entry(of_topic[0].0).or_default().extend(partitions);
         }
         let entry = &self.groups[group_id];
         let counts =

@@ -131,10 +131,12 @@ impl GroupEntry {
         let matches = |filter: &[String], value: &str| {
             filter.is_empty() || filter.iter().any(|filter| filter.eq_ignore_ascii_case(value))
         };
-        let protocol_type = (!self.is_classic()).then_some(group_type);
-        let protocol_type = protocol_type.or(self.group.protocol_type.as_deref());
         (matches(&request.states, state) && matches(&request.types, group_type)).then(|| {
-            let protocol_type = protocol_type.unwrap_or_default().to_owned();
+            let protocol_type = match self.group.protocol_type.as_deref() {
+                _ if !self.is_classic() => group_type.into(),
+                Some("consumer") => "consumer".into(), // the usual one needs no copy
+                other => other.unwrap_or_default().to_owned().into(),
+            };
             ListedGroup { group_id: group_id.to_owned(), protocol_type, state, group_type }
         })
     }

@@ -10,6 +10,7 @@ use tidelog_types::transaction_messages::TransactionResult;
 use tidelog_types::{LeaderEpoch, Offset, ProducerId, TopicId, TopicIdPartition};
 
 use super::{GroupShard, GroupSummary, Planned};
+use crate::group::offsets::OffsetCursor;
 use crate::record::{GroupRecord, OffsetCommitValue, modern::ModernRecord};
 use crate::state_change_events::Event;
 
@@ -48,6 +49,31 @@ pub enum Activity {
     Commits(Offset),
     /// The offset expires.
     Expires,
+}
+
+/// Looks up the offsets that a plan replaces. It searches for a group only when the group changes.
+struct StoredOffsets<'a> {
+    shard: &'a GroupShard,
+    current: Option<(&'a Arc<str>, OffsetCursor<'a>)>,
+}
+
+impl<'a> StoredOffsets<'a> {
+    fn of(shard: &'a GroupShard) -> StoredOffsets<'a> {
+        StoredOffsets { shard, current: None }
+    }
+
+    fn get(
+        &mut self,
+        group_id: &str,
+        topic: &str,
+        partition: i32,
+    ) -> Option<&'a OffsetCommitValue> {
+        if self.current.as_ref().is_none_or(|(id, _)| ***id != *group_id) {
+            let found = self.shard.groups.get_key_value(group_id);
+            self.current = found.map(|(id, entry)| (id, entry.offsets.cursor()));
+        }
+        self.current.as_mut()?.1.get(topic, partition)
+    }
 }
 
 impl GroupSummary<'_> {
@@ -135,7 +161,8 @@ impl GroupShard {
     /// records before the marker gets here. After an abort, the old position is checked again.
     #[must_use]
     pub fn positions_before(&self, planned: &Planned) -> Vec<GroupPosition> {
-        let mut positions = Vec::new();
+        let mut positions = Vec::with_capacity(planned.events.len());
+        let mut stored = StoredOffsets::of(self);
         for group_id in planned.rebalances.iter().map(|it| &it.group_id) {
             if let Some(entry) = self.groups.get(group_id).filter(|it| it.member_count() == 0) {
                 let resumed = self.summary(group_id, entry).stopped_positions().into_iter();
@@ -145,9 +172,10 @@ impl GroupShard {
         }
         for event in &planned.events {
             match event {
-                Event::Record(record) => positions.extend(self.replaced_by(record)),
+                Event::Record(record) => positions.extend(self.replaced_by(&mut stored, record)),
                 Event::TxnRecord { record, .. } => {
-                    positions.extend(self.replaced_by(record).filter(|it| !it.is_rewind()));
+                    positions
+                        .extend(self.replaced_by(&mut stored, record).filter(|it| !it.is_rewind()));
                 }
                 Event::Marker { producer, marker, .. }
                     if marker.result == TransactionResult::Commit =>
@@ -164,20 +192,25 @@ impl GroupShard {
 
     /// Returns the positions that a plan's offsets move back if their transaction commits.
     pub fn pending_rewinds(&self, planned: &Planned) -> impl Iterator<Item = GroupPosition> {
-        let replaced = planned.events.iter().filter_map(|event| match event {
-            Event::TxnRecord { record, .. } => self.replaced_by(record),
+        let mut stored = StoredOffsets::of(self);
+        let replaced = planned.events.iter().filter_map(move |event| match event {
+            Event::TxnRecord { record, .. } => self.replaced_by(&mut stored, record),
             _ => None,
         });
         replaced.filter(GroupPosition::is_rewind)
     }
 
-    fn replaced_by(&self, record: &GroupRecord) -> Option<GroupPosition> {
+    fn replaced_by(
+        &self,
+        stored: &mut StoredOffsets<'_>,
+        record: &GroupRecord,
+    ) -> Option<GroupPosition> {
         match record {
             GroupRecord::OffsetCommit { group_id, topic, partition, value: Some(new) } => {
-                self.replaced_by_commit(group_id, topic, *partition, new)
+                self.replaced_by_commit(stored, group_id, topic, *partition, new)
             }
             GroupRecord::OffsetCommit { group_id, topic, partition, value: None } => {
-                let before = self.groups.get(group_id)?.offsets.get(topic, *partition)?;
+                let before = stored.get(group_id, topic, *partition)?;
                 let activity = Activity::Expires;
                 Some(GroupPosition { activity, ..committed(group_id, *partition, before) })
             }
@@ -192,22 +225,24 @@ impl GroupShard {
     }
 
     fn replaced_by_transaction(&self, id: ProducerId) -> impl Iterator<Item = GroupPosition> {
+        let mut stored = StoredOffsets::of(self);
         self.producers.open_keys(id).filter_map(move |(group_id, topic, partition)| {
             let new = self.groups.get(group_id)?.offsets.pending.winning(id, topic, *partition)?;
-            self.replaced_by_commit(group_id, topic, *partition, new)
+            self.replaced_by_commit(&mut stored, group_id, topic, *partition, new)
         })
     }
 
     fn replaced_by_commit(
         &self,
+        stored: &mut StoredOffsets<'_>,
         group_id: &Arc<str>,
         topic: &Arc<str>,
         partition: i32,
         new: &OffsetCommitValue,
     ) -> Option<GroupPosition> {
-        let entry = self.groups.get(group_id);
         let activity = Activity::Commits(new.offset);
-        let Some(before) = entry.and_then(|it| it.offsets.get(topic, partition)) else {
+        let Some(before) = stored.get(group_id, topic, partition) else {
+            let entry = self.groups.get(group_id);
             let is_added =
                 entry.is_some_and(|it| it.is_added(group_id, &*self.metadata, topic, partition));
             let offset = match is_added {

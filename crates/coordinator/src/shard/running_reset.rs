@@ -170,7 +170,8 @@ impl GroupEntry {
     pub(super) fn is_fenced_by_reset(&self, request: &CommitOffsets, now: Now) -> bool {
         let offsets = request.offsets.iter();
         let mut marks = offsets.filter_map(|it| self.offsets.reset_mark(&it.topic, it.partition));
-        let is_awaiting_member = request.generation_id < 0
+        let is_awaiting_member = self.offsets.was_reset
+            && request.generation_id < 0
             && marks.any(|it| it.next_commit != NextCommit::Member && is_recent(it, now.wall_ms));
         if !is_awaiting_member {
             return false;

@@ -114,6 +114,8 @@ fn tool() -> impl Strategy<Value = GroupRequest> {
         GroupRequest::FetchOffsets(FetchOffsets { partitions, ..fetch_all(&group_id) })
     });
     let delete_offsets = (group_id(), partitions()).prop_map(|(group_id, partitions)| {
+        let partitions =
+            partitions.into_iter().map(|(topic, index)| (topic.into(), index)).collect();
         GroupRequest::DeleteOffsets(DeleteOffsets { group_id, partitions })
     });
     prop_oneof![

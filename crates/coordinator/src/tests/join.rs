@@ -327,7 +327,11 @@ fn a_rebalance_without_joins_waits_for_sessions_to_expire() {
 /// Returns the id of a member other than `not`.
 fn other_member(test: &mut GroupTest, not: &str) -> String {
     let members = test.describe().unwrap().members;
-    members.into_iter().map(|member| member.member_id).find(|member_id| member_id != not).unwrap()
+    members
+        .iter()
+        .map(|member| member.member_id.to_string())
+        .find(|member_id| member_id != not)
+        .unwrap()
 }
 
 #[test]

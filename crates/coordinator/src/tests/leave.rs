@@ -32,7 +32,7 @@ fn each_leaving_member_gets_its_own_error_code() {
     let codes: Vec<_> = cases.iter().map(|(_, _, code)| *code).collect();
     assert_eq!(test.leave(&members), left(&codes));
     let remaining = test.describe().unwrap().members;
-    assert_eq!(remaining.iter().map(|one| &one.member_id).collect::<Vec<_>>(), [&second]);
+    assert_eq!(remaining.iter().map(|one| &*one.member_id).collect::<Vec<_>>(), [&second]);
     assert_eq!(test.state(), "PreparingRebalance");
     assert_eq!(test.rebalances, [RebalanceCause::MemberJoined, RebalanceCause::MemberLeft]);
 }
@@ -81,7 +81,7 @@ fn the_last_leave_empties_the_group_and_bumps_the_generation() {
     let empty = DescribedGroup {
         state: "Empty",
         protocol_type: "consumer".into(),
-        protocol_name: String::new(),
+        protocol_name: "".into(),
         members: vec![],
     };
     assert_eq!(test.describe(), Ok(empty.clone()));

@@ -12,7 +12,7 @@ fn groups_are_listed_by_state_and_type() {
     let mut test = GroupTest::new();
     test.stable(1);
     test.commit(non_member_commit("simple", "topic", 0, 1));
-    let listed = |group_id: &str, protocol_type: &str, state| ListedGroup {
+    let listed = |group_id: &str, protocol_type: &'static str, state| ListedGroup {
         group_id: group_id.into(),
         protocol_type: protocol_type.into(),
         state,
@@ -43,7 +43,7 @@ fn the_protocol_and_metadata_are_described_only_when_stable() {
     assert_eq!(test.describe(), Err(ErrorCode::GroupIdNotFound));
     let members = test.begin_generation(1);
     let silent = DescribedMember {
-        member_id: members[0].clone(),
+        member_id: members[0].as_str().into(),
         group_instance_id: None,
         client_id: "client".into(),
         client_host: "/127.0.0.1".into(),

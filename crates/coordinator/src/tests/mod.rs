@@ -117,8 +117,8 @@ impl GroupTest {
             if !matches!(event, Event::Volatile(_)) {
                 self.log.push(event.clone());
             }
-            self.shard.replay(event);
         }
+        self.shard.replay_all(&planned.events);
         let after = self.shard.memory_bytes();
         assert!(after <= before + planned.growth.bytes, "{before} to {after}: {planned:?}");
         let is_empty = self.shard.groups().next().is_none() && !self.has_open_transaction();

@@ -149,6 +149,6 @@ fn a_restarted_static_member_has_the_client_id_and_the_host_of_its_new_process()
     });
     test.restart();
     let members = test.describe().unwrap().members;
-    let member = members.iter().find(|member| member.member_id == joined.member_id).unwrap();
+    let member = members.iter().find(|member| *member.member_id == *joined.member_id).unwrap();
     assert_eq!((&*member.client_id, &*member.client_host), ("new-pod", "/127.0.0.2"));
 }

@@ -34,11 +34,8 @@ pub enum TransactionRequest {
         /// Whether the shard must first commit a write, which proves that it wasn't deposed.
         after_write: bool,
     },
-    /// DescribeTransactions for one id. Gets [`TransactionResponse::Described`].
-    Describe {
-        /// The transactional id.
-        transactional_id: String,
-    },
+    /// DescribeTransactions for these ids. Gets [`TransactionResponse::Described`].
+    Describe(Vec<String>),
     /// ListTransactions: the ids of this shard. Gets [`TransactionResponse::Listed`].
     List(ListTransactions),
 }
@@ -56,8 +53,8 @@ pub enum TransactionResponse {
     StaleConnection,
     /// For each query, whether an unfinished transaction of the producer includes the partition.
     Found(Vec<bool>),
-    /// The state of one transactional id.
-    Described(Result<TransactionDescription, ErrorCode>),
+    /// The state of each transactional id, in request order.
+    Described(Vec<Result<TransactionDescription, ErrorCode>>),
     /// The ids that match the filters.
     Listed(Vec<TransactionListing>),
     /// The request has no result.

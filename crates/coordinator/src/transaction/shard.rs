@@ -142,9 +142,9 @@ impl TransactionShard {
                 let found = queries.iter().map(|(id, partition)| self.will_mark(*id, partition));
                 Some(TransactionResponse::Found(found.collect()))
             }
-            TransactionRequest::Describe { transactional_id } => {
-                Some(TransactionResponse::Described(self.describe(transactional_id)))
-            }
+            TransactionRequest::Describe(ids) => Some(TransactionResponse::Described(
+                ids.iter().map(|id| self.describe(id)).collect(),
+            )),
             TransactionRequest::List(filters) => {
                 Some(TransactionResponse::Listed(self.list(filters, now)))
             }

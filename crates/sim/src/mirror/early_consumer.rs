@@ -76,7 +76,7 @@ impl EarlyConsumer {
 
     fn commit(&mut self, nodes: &[Node], log: &CopiedLog, fetched: &FetchedOffset) {
         let offset = OffsetToCommit {
-            topic: log.topic.clone(),
+            topic: log.topic.as_str().into(),
             topic_id: log.id.topic_id,
             partition: log.id.partition,
             offset: planted_bugs::committed_offset(PlantedBug::EarlyCommitOverwritten, log.end),

@@ -1,11 +1,11 @@
 //! Handles DescribeTransactions, which reports the state of transactional ids (KIP-664).
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::HashSet, sync::Arc};
 
 use bytes::Bytes;
 use kafka_protocol::{
     messages::{
-        DescribeTransactionsRequest, DescribeTransactionsResponse, TopicName,
+        DescribeTransactionsRequest, TopicName,
         describe_transactions_response::{TopicData, TransactionState as WireState},
     },
     protocol::StrBytes,
@@ -14,9 +14,9 @@ use tidelog_coordinator::transaction::{
     TransactionRequest, TransactionResponse, request::TransactionDescription,
 };
 use tidelog_net::request_handler_trait::Handled;
-use tidelog_protocol::{RequestError, request};
+use tidelog_protocol::{RequestError, request, response::encode_each};
 use tidelog_types::{
-    ErrorCode,
+    ErrorCode, TopicIdPartition,
     acl::{AclOperation, Resource},
 };
 
@@ -24,9 +24,12 @@ use crate::{
     api::{
         broker::Broker,
         request_context::RequestContext,
-        routing::transaction_shard_routing::{call_shards, unexpected},
+        routing::{
+            read_batches::{ReadBatches, results_of_parts},
+            transaction_shard_routing::{call_shards, unexpected},
+        },
     },
-    coordinator::transaction::shard_of,
+    coordinator::transaction::TRANSACTION_STATE_TOPIC,
 };
 
 pub(crate) fn handle(
@@ -38,25 +41,32 @@ pub(crate) fn handle(
     let mut ids = request.transactional_ids;
     context.check_items(ids.len())?;
     // A description can be large, so a request must not multiply it.
-    let mut seen = BTreeSet::new();
+    let mut seen = HashSet::with_capacity(ids.len());
     ids.retain(|id| seen.insert(id.clone()));
     let image = broker.image.load();
-    let calls = ids.iter().map(|id| {
+    let topic = image.topics().get(TRANSACTION_STATE_TOPIC);
+    let reads = ids.iter().map(|id| {
         broker.require(&context, AclOperation::Describe, Resource::transactional_id(id))?;
         if id.is_empty() {
             return Err(ErrorCode::InvalidRequest);
         }
-        let shard = shard_of(&image, id).ok_or(ErrorCode::TransactionalIdNotFound)?;
-        Ok((shard, TransactionRequest::Describe { transactional_id: id.to_string() }))
+        topic.ok_or(ErrorCode::TransactionalIdNotFound)?;
+        Ok((id.as_str(), id.as_str().to_owned()))
+    });
+    let ReadBatches { batches, parts } =
+        ReadBatches::of(topic.map(|it| it.partition_count()), reads);
+    let calls = batches.into_iter().map(|(partition, ids)| {
+        let topic_id = topic.ok_or(ErrorCode::TransactionalIdNotFound)?.topic_id();
+        Ok((TopicIdPartition { topic_id, partition }, TransactionRequest::Describe(ids)))
     });
     let (calls, owner) = (calls.collect(), Arc::clone(broker));
     Ok(call_shards(broker, context.user(), calls, move |results| {
-        let states = ids.into_iter().zip(results).map(|(id, result)| {
-            let described = result.and_then(|response| match response {
-                TransactionResponse::Described(described) => described,
-                other => Err(unexpected(&other)),
-            });
-            let state = match described {
+        let batches = results.into_iter().map(|result| match result? {
+            TransactionResponse::Described(described) => Ok(described),
+            other => Err(unexpected(&other)),
+        });
+        let states = ids.into_iter().zip(results_of_parts(parts, batches)).map(|(id, result)| {
+            let state = match result.flatten() {
                 Ok(description) => {
                     let mut state = to_wire(&description);
                     state.topics.retain(|it| owner.may_list(&context, Resource::topic(&it.topic)));
@@ -68,16 +78,14 @@ pub(crate) fn handle(
             };
             state.with_transactional_id(id)
         });
-        let response =
-            DescribeTransactionsResponse::default().with_transaction_states(states.collect());
-        context.encode(&owner.metrics, &response)
+        context.finish_encoded(&owner.metrics, encode_each(&context.header, states, |it, _| it))
     }))
 }
 
 fn to_wire(description: &TransactionDescription) -> WireState {
     let topics = description.partitions.chunk_by(|a, b| a.topic == b.topic).map(|partitions| {
         TopicData::default()
-            .with_topic(TopicName(StrBytes::from_string(partitions[0].topic.to_string())))
+            .with_topic(TopicName(StrBytes::from_string(String::from(&*partitions[0].topic))))
             .with_partitions(partitions.iter().map(|it| it.partition).collect())
     });
     WireState::default()

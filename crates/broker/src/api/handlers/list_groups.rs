@@ -1,6 +1,6 @@
 //! Handles ListGroups, which lists the groups that this broker coordinates.
 
-use std::sync::Arc;
+use std::{borrow::Cow, sync::Arc};
 
 use bytes::Bytes;
 use kafka_protocol::{
@@ -65,10 +65,12 @@ fn respond(
     match groups {
         Ok(groups) => {
             let may_list_all = broker.may_list(context, Resource::CLUSTER);
+            let mut listed = Vec::with_capacity(groups.iter().map(Vec::len).sum());
             let visible = groups.into_iter().flatten().filter(|group| {
                 may_list_all || broker.may_list(context, Resource::group(&group.group_id))
             });
-            response.with_groups(visible.map(|group| to_wire(context.version(), group)).collect())
+            listed.extend(visible.map(|group| to_wire(context.version(), group)));
+            response.with_groups(listed)
         }
         Err(code) => response.with_error_code(context.error(&broker.metrics, code)),
     }
@@ -89,9 +91,13 @@ fn to_wire(version: i16, group: ListedGroup) -> WireGroup {
         true => StrBytes::from_static_str(word),
         false => StrBytes::default(),
     };
+    let protocol_type = match group.protocol_type {
+        Cow::Borrowed(name) => StrBytes::from_static_str(name),
+        Cow::Owned(name) => text(name),
+    };
     WireGroup::default()
         .with_group_id(GroupId(text(group.group_id)))
-        .with_protocol_type(text(group.protocol_type))
+        .with_protocol_type(protocol_type)
         .with_group_state(since(STATE_FROM, group.state))
         .with_group_type(since(TYPE_FROM, group.group_type))
 }

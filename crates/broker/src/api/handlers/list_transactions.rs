@@ -59,8 +59,9 @@ pub(crate) fn handle(
         };
         let response = match results.into_iter().map(listed).collect::<Result<Vec<_>, _>>() {
             Ok(shards) => {
-                let listings = shards.into_iter().flatten().filter(matches);
-                response.with_transaction_states(listings.map(to_wire).collect())
+                let mut states = Vec::with_capacity(shards.iter().map(Vec::len).sum());
+                states.extend(shards.into_iter().flatten().filter(matches).map(to_wire));
+                response.with_transaction_states(states)
             }
             Err(code) => response.with_error_code(context.error(&owner.metrics, code)),
         };
@@ -118,7 +119,7 @@ fn listed(result: ShardResult) -> Result<Vec<TransactionListing>, ErrorCode> {
 }
 
 fn to_wire(listing: TransactionListing) -> WireListing {
-    let id = StrBytes::from_string(listing.transactional_id.to_string());
+    let id = StrBytes::from_string(String::from(&*listing.transactional_id));
     WireListing::default()
         .with_transactional_id(TransactionalId(id))
         .with_producer_id(listing.producer_id.0.into())

@@ -65,7 +65,7 @@ fn describe(
     Ok(reads.send(broker, move |results| {
         let groups = group_ids.into_iter().zip(results).map(|(id, result)| {
             let operations = || owner.authorized_operations(&context, Resource::group(&id));
-            let group = match group(&owner, &context, result) {
+            let group = match group(&owner, &context, kind, result) {
                 Ok(group) if with_operations => group.with_authorized_operations(operations()),
                 Ok(group) => group,
                 Err(error) => DescribedGroup::default()
@@ -100,27 +100,39 @@ pub(super) fn describe_reads<'a>(
 fn group(
     broker: &Broker,
     context: &RequestContext,
+    kind: GroupKind,
     result: ShardResult,
 ) -> Result<DescribedGroup, GroupError> {
     let described = match result? {
         GroupResponse::DescribeModern(described) => described?,
         other => Err(unexpected(&other))?,
     };
-    let members = described.members.iter().map(|it| member(broker, context, it));
+    let mut members = Vec::with_capacity(described.members.len());
+    for described in &described.members {
+        members.push(member(broker, context, kind, described)?);
+    }
     Ok(DescribedGroup::default()
         .with_group_state(StrBytes::from_static_str(described.state))
         .with_group_epoch(described.group_epoch)
         .with_assignment_epoch(described.assignment_epoch)
         .with_assignor_name(StrBytes::from_static_str(described.assignor))
-        .with_members(members.collect::<Result<_, _>>()?))
+        .with_members(members))
 }
 
 fn member(
     broker: &Broker,
     context: &RequestContext,
+    kind: GroupKind,
     described: &DescribedModernMember,
 ) -> Result<Member, ErrorCode> {
-    let (subscription, copy) = (&described.subscription, |name: &Arc<str>| text(name.to_string()));
+    let (subscription, copy) =
+        (&described.subscription, |name: &Arc<str>| text(String::from(&**name)));
+    let owned = assignment(broker, context, &described.owned)?;
+    let target = match Arc::ptr_eq(&described.owned, &described.target) {
+        true if kind == GroupKind::Share => Assignment::default(), // its response has no target
+        true => owned.clone(),
+        false => assignment(broker, context, &described.target)?,
+    };
     Ok(Member::default()
         .with_member_id(copy(&described.member_id))
         .with_instance_id(subscription.instance_id.as_ref().map(copy))
@@ -132,8 +144,8 @@ fn member(
         .with_subscribed_topic_regex(Some(
             subscription.pattern.as_ref().map(copy).unwrap_or_default(),
         ))
-        .with_assignment(assignment(broker, context, &described.owned)?)
-        .with_target_assignment(assignment(broker, context, &described.target)?)
+        .with_assignment(owned)
+        .with_target_assignment(target)
         .with_member_type(subscription.classic.is_none().into()))
 }
 

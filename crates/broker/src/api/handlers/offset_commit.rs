@@ -110,8 +110,9 @@ fn check(
     let (mut errors, mut offsets) = (Vec::with_capacity(count), Vec::with_capacity(count));
     for wanted in &request.topics {
         let topic = allowed.and_then(|()| find_authorized(broker, context, &image, wanted));
+        let name: Arc<str> = topic.map(|topic| topic.name().into()).unwrap_or_default();
         for partition in &wanted.partitions {
-            let checked = topic.and_then(|topic| offset(topic, partition));
+            let checked = topic.and_then(|topic| offset(topic, &name, partition));
             errors.push(checked.as_ref().err().copied());
             offsets.extend(checked);
         }
@@ -139,13 +140,14 @@ fn find_authorized<'a>(
 
 fn offset(
     topic: &TopicImage,
+    name: &Arc<str>,
     partition: &OffsetCommitRequestPartition,
 ) -> Result<OffsetToCommit, ErrorCode> {
     if !(0..topic.partition_count()).contains(&partition.partition_index) {
         return Err(ErrorCode::UnknownTopicOrPartition);
     }
     Ok(OffsetToCommit {
-        topic: topic.name().to_owned(),
+        topic: Arc::clone(name),
         topic_id: topic.topic_id(),
         partition: partition.partition_index,
         offset: Offset(partition.committed_offset),

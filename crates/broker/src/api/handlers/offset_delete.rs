@@ -68,8 +68,8 @@ fn check_partitions(
 
 fn delete(request: &OffsetDeleteRequest, checked: &[Result<(), ErrorCode>]) -> GroupRequest {
     let partitions = request.topics.iter().flat_map(|topic| {
-        let partitions = topic.partitions.iter();
-        partitions.map(|partition| (string(&topic.name), partition.partition_index))
+        let (name, partitions) = (Arc::<str>::from(topic.name.as_str()), topic.partitions.iter());
+        partitions.map(move |partition| (Arc::clone(&name), partition.partition_index))
     });
     let partitions = partitions.zip(checked).filter_map(|(named, it)| it.is_ok().then_some(named));
     let (group_id, partitions) = (string(&request.group_id), partitions.collect());

@@ -139,7 +139,7 @@ fn offset(
     let topic = topic.filter(|it| (0..it.partition_count()).contains(&partition.partition_index));
     let topic = topic.ok_or(ErrorCode::UnknownTopicOrPartition)?;
     Ok(OffsetToCommit {
-        topic: topic.name().to_owned(),
+        topic: topic.name().into(),
         topic_id: topic.topic_id(),
         partition: partition.partition_index,
         offset: Offset(partition.committed_offset),

@@ -163,7 +163,7 @@ fn check(
             )));
         }
         offsets.push(OffsetToCommit {
-            topic: topic.clone(),
+            topic: topic.as_str().into(),
             topic_id: known.topic_id(),
             partition,
             offset: Offset(to),

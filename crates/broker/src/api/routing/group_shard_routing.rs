@@ -1,14 +1,15 @@
 //! Finds the group shards that a client's request addresses, and sends it to them.
 
-use std::{collections::HashSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use tidelog_coordinator::{GroupRequest, GroupResponse, partition_for};
+use tidelog_coordinator::{GroupRequest, GroupResponse};
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_types::{ErrorCode, Principal, TopicIdPartition};
 use tokio::time::timeout;
 
 use super::{
     offsets_topic::{self, partition_of},
+    read_batches::{ReadBatches, results_of_parts},
     shard_routing::{Finished, call_coordinator},
 };
 use crate::api::broker::Broker;
@@ -16,9 +17,6 @@ use crate::api::broker::Broker;
 /// The timeout for a request's records to be committed. JoinGroup and SyncGroup also wait for other
 /// members, so the shard's own timers end them instead.
 pub(crate) const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The most reads in one request to a shard, whose limits count only its requests.
-const READS_MAX: usize = 64;
 
 /// A shard's response, or the error code that replaces it.
 pub(crate) type ShardResult = Result<GroupResponse, ErrorCode>;
@@ -33,54 +31,16 @@ pub(crate) enum GroupCall {
     Failed(ErrorCode),
 }
 
-/// The parts of a client's request that only read groups. Each shard gets its parts together,
-/// because passing a request to a shard takes longer than a read.
-pub(crate) struct GroupReads {
-    /// Each shard's partition and requests.
-    batches: Vec<(i32, Vec<GroupRequest>)>,
-    /// For each part, the index of its batch or its error.
-    parts: Vec<Result<usize, ErrorCode>>,
-}
+/// The parts of a client's request that only read groups.
+pub(crate) struct GroupReads(ReadBatches<GroupRequest>);
 
 impl GroupReads {
-    /// Collects each part's group id and request, or its error. It rejects a repeated group,
-    /// because each result may be as large as the whole group.
+    /// Collects each part's group id and request, or its error. It rejects a repeated group.
     pub(crate) fn of<'a>(
         broker: &Broker,
         reads: impl ExactSizeIterator<Item = Result<(&'a str, GroupRequest), ErrorCode>>,
     ) -> GroupReads {
-        GroupReads::for_shards(offsets_topic::partition_count(&broker.image.load()), reads)
-    }
-
-    fn for_shards<'a>(
-        shard_count: Option<i32>,
-        reads: impl ExactSizeIterator<Item = Result<(&'a str, GroupRequest), ErrorCode>>,
-    ) -> GroupReads {
-        let shards = shard_count.map_or(1, |count| count as usize);
-        let batch_len = READS_MAX.min(1 + 3 * reads.len() / (2 * shards));
-        let mut seen = HashSet::with_capacity(reads.len());
-        let mut batches: Vec<(i32, Vec<GroupRequest>)> = Vec::new();
-        let mut latest_batches: Vec<Option<usize>> = vec![None; shards];
-        let parts = reads.map(|read| {
-            let (group_id, request) = read?;
-            if !seen.insert(group_id) {
-                return Err(ErrorCode::InvalidRequest);
-            }
-            // Without the topic, the client sends FindCoordinator, which creates it.
-            let shard = partition_for(group_id, shard_count.ok_or(ErrorCode::NotCoordinator)?);
-            let latest = &mut latest_batches[shard as usize];
-            let index = match *latest {
-                Some(index) if batches[index].1.len() < READS_MAX => index,
-                _ => {
-                    batches.push((shard, Vec::with_capacity(batch_len)));
-                    *latest.insert(batches.len() - 1)
-                }
-            };
-            batches[index].1.push(request);
-            Ok(index)
-        });
-        let parts = parts.collect();
-        GroupReads { batches, parts }
+        GroupReads(ReadBatches::of(offsets_topic::partition_count(&broker.image.load()), reads))
     }
 
     /// Sends the reads to their shards, and passes the results to `finish` in the parts' order.
@@ -88,29 +48,21 @@ impl GroupReads {
     where
         F: FnOnce(Vec<ShardResult>) -> R + Send + Unpin + 'static,
     {
-        let GroupReads { batches, parts } = self;
+        let ReadBatches { batches, parts } = self.0;
         let call = |(shard, reads)| GroupCall::ForPartition(shard, GroupRequest::Reads(reads));
         let calls = batches.into_iter().map(call).collect();
         // A read adds no memory, so no user is charged.
         call_shards(broker, None, calls, Some(COMMIT_TIMEOUT), move |results| {
-            finish(results_of_parts(parts, results))
+            finish(results_of_parts(parts, results.into_iter().map(read_responses)).collect())
         })
     }
 }
 
-fn results_of_parts(
-    parts: Vec<Result<usize, ErrorCode>>,
-    batches: Vec<ShardResult>,
-) -> Vec<ShardResult> {
-    let mut batches = Vec::from_iter(batches.into_iter().map(|result| match result? {
-        GroupResponse::Reads(responses) => Ok(responses.into_iter()),
+fn read_responses(result: ShardResult) -> Result<Vec<GroupResponse>, ErrorCode> {
+    match result? {
+        GroupResponse::Reads(responses) => Ok(responses),
         other => unreachable!("reads got the response {other:?}"),
-    }));
-    let results = parts.into_iter().map(|part| match &mut batches[part?] {
-        Ok(responses) => Ok(responses.next().expect("each read must have a response")),
-        Err(code) => Err(*code),
-    });
-    results.collect()
+    }
 }
 
 /// Sends the calls to their shards, and passes the results to `finish` in the same order. With a
@@ -159,15 +111,16 @@ pub(crate) async fn call_group(
 
 #[cfg(test)]
 mod tests {
-    use tidelog_coordinator::modern_request::GroupError;
+    use tidelog_coordinator::{modern_request::GroupError, partition_for};
 
     use super::*;
+    use crate::api::routing::read_batches::READS_MAX;
 
     #[test]
     fn reads_reach_each_shard_together_and_keep_their_order() {
         let ids = Vec::from_iter((0..1000).chain([7]).map(|number| format!("group-{number}")));
         let reads = ids.iter().map(|id| Ok((&**id, GroupRequest::DescribeReset(id.clone()))));
-        let GroupReads { batches, parts } = GroupReads::for_shards(Some(3), reads);
+        let ReadBatches { batches, parts } = ReadBatches::of(Some(3), reads);
         assert_eq!(batches.len(), 3 * 334_usize.div_ceil(READS_MAX));
 
         // Shard 0 fails, and the others echo each group's id.
@@ -187,6 +140,7 @@ mod tests {
             _ => Ok(echo(id)),
         });
         let expected = Vec::from_iter(expected.chain([Err(ErrorCode::InvalidRequest)]));
-        assert_eq!(results_of_parts(parts, responses.collect()), expected);
+        let results = results_of_parts(parts, responses.map(read_responses));
+        assert_eq!(Vec::from_iter(results), expected);
     }
 }

@@ -7,6 +7,7 @@ mod metadata_during_failover;
 pub(crate) mod offsets_topic;
 pub(crate) mod partition_metadata;
 pub(crate) mod reachable_brokers;
+pub(crate) mod read_batches;
 pub(crate) mod replica_selector;
 pub(crate) mod shard_routing;
 pub(crate) mod silent_brokers;

@@ -2,6 +2,7 @@
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
+use bytes::BytesMut;
 use tidelog_coordinator::{
     Event, Evictable, GroupRecord, GroupRequest, GroupResponse, GroupSettings, GroupShard, Now,
     Planned, Rebalance, RequestId,
@@ -88,7 +89,11 @@ impl Shard for GroupShard {
         GroupShard::replay(self, event);
     }
 
-    fn logged(event: &Event) -> Option<Logged> {
+    fn replay_all(&mut self, events: &[Event]) {
+        GroupShard::replay_all(self, events);
+    }
+
+    fn logged(event: &Event, buffer: &mut BytesMut) -> Option<Logged> {
         let (record, producer) = match *event {
             Event::Record(ref record) => (record, None),
             Event::TxnRecord { producer, ref record, .. } => (record, Some(producer)),
@@ -97,7 +102,7 @@ impl Shard for GroupShard {
             }
             Event::Volatile(_) => return None,
         };
-        let (key, value) = record.encode();
+        let (key, value) = record.encode_in(buffer);
         Some(Logged::Record(LoggedRecord { key, value, producer }))
     }
 

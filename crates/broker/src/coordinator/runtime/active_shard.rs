@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use tidelog_coordinator::{Now, RequestId};
 use tidelog_types::{
     Acks, ErrorCode, LeaderEpoch, Offset, transaction_messages::CoordinatorPosition,
@@ -42,6 +42,10 @@ pub(super) const PARKED_MAX: usize = 16_384;
 const FINISHING_FACTOR: usize = 2;
 /// The interval at which a shard checks whether its log accepts appends again.
 const APPEND_BACKOFF: Duration = Duration::from_millis(100);
+/// The usual size of an encoded offset.
+const RECORD_BYTES: usize = 192;
+/// The size of the allocations that a large plan's records share.
+const ENCODE_BUFFER_BYTES_MAX: usize = 32 << 10;
 /// How long unplanned requests may postpone a due timer. One of them may be the heartbeat that
 /// cancels the timer.
 pub(super) const OVERDUE_MAX: Duration = Duration::from_secs(2);
@@ -211,7 +215,7 @@ impl<S: Shard> ActiveShard<S> {
         let id = RequestId(self.next_request);
         self.next_request += 1;
         let plan = self.shard.plan(id, request, now, self.position());
-        let records = Vec::from_iter(plan.events.iter().filter_map(S::logged));
+        let records = encode::<S>(&plan.events);
         if let Some(code) = self.check_writable(request, &records, append_error) {
             // The request may have been a heartbeat, whose member must not expire for this.
             if append_error.is_some() {
@@ -360,7 +364,7 @@ impl<S: Shard> ActiveShard<S> {
     /// Applies a plan that can't be rejected.
     fn run(&mut self, plan: Plan<S>, now: Now) {
         self.report(&plan);
-        let records = plan.events.iter().filter_map(S::logged).collect();
+        let records = encode::<S>(&plan.events);
         self.apply_plan(plan, records, now);
     }
 
@@ -375,7 +379,7 @@ impl<S: Shard> ActiveShard<S> {
         for record in records {
             self.pending.push(&record, now.wall_ms, self.batch_bytes_max);
         }
-        events.iter().for_each(|event| self.shard.replay(event));
+        self.shard.replay_all(&events);
         let parked = match self.in_flight.back_mut() {
             _ if !self.pending.is_empty() => &mut self.pending_outputs,
             Some(newest) => &mut newest.outputs,
@@ -437,6 +441,15 @@ impl<S: Shard> ActiveShard<S> {
             }
         }
     }
+}
+
+/// Returns the records and markers among a plan's events.
+fn encode<S: Shard>(events: &[S::Event]) -> Vec<Logged> {
+    let mut buffer =
+        BytesMut::with_capacity(ENCODE_BUFFER_BYTES_MAX.min(events.len() * RECORD_BYTES));
+    let mut records = Vec::with_capacity(events.len());
+    records.extend(events.iter().filter_map(|event| S::logged(event, &mut buffer)));
+    records
 }
 
 impl<S: Shard> Outputs<S> {

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use tidelog_coordinator::{Evictable, MemoryGrowth, Now, RequestId};
 use tidelog_types::{
     ErrorCode, Offset, TopicId,
@@ -75,8 +75,14 @@ pub(crate) trait Shard: Send + 'static {
     /// Applies an event to the shard's state.
     fn replay(&mut self, event: &Self::Event);
 
+    /// Applies a plan's events in order.
+    fn replay_all(&mut self, events: &[Self::Event]) {
+        events.iter().for_each(|event| self.replay(event));
+    }
+
     /// Returns what the log stores for an event, or `None` if the event isn't persisted.
-    fn logged(event: &Self::Event) -> Option<Logged>;
+    /// Its key and value may be split off `buffer`, which stays empty.
+    fn logged(event: &Self::Event, buffer: &mut BytesMut) -> Option<Logged>;
 
     /// Returns when [`Shard::plan_due`] next has work, on the clock of [`Now::elapsed`].
     fn next_deadline(&self) -> Option<Duration>;

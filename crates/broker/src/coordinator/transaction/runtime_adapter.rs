@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use bytes::BytesMut;
 use tidelog_coordinator::{
     Evictable, Now, RequestId,
     transaction::{
@@ -73,7 +74,7 @@ impl Shard for TransactionShard {
         TransactionShard::replay(self, event);
     }
 
-    fn logged(event: &TransactionEvent) -> Option<Logged> {
+    fn logged(event: &TransactionEvent, _: &mut BytesMut) -> Option<Logged> {
         let (key, value) = event.record()?.encode();
         Some(Logged::Record(LoggedRecord { key, value, producer: None }))
     }

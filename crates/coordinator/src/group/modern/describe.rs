@@ -26,12 +26,17 @@ impl ModernGroup {
     pub(crate) fn described(&self) -> DescribedModernGroup {
         let members = self.members.iter().map(|(member_id, subscription)| {
             let current = self.assignment_of(member_id);
+            let target = self.target_of(member_id);
+            let owned = match current.owned().eq(target.iter()) {
+                true => Arc::clone(&target),
+                false => Arc::new(current.owned().copied().collect()),
+            };
             DescribedModernMember {
                 member_id: member_id.clone(),
                 member_epoch: current.epoch,
                 subscription: subscription.clone(),
-                owned: current.owned().copied().collect(),
-                target: self.target_of(member_id),
+                owned,
+                target,
             }
         });
         DescribedModernGroup {

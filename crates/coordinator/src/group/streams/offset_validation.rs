@@ -37,7 +37,7 @@ impl StreamsGroup {
         let readers = all.flat_map(|it| it.inputs().map(move |name| (name, &it.id)));
         let readers = BTreeMap::from_iter(readers);
         request.offsets.iter().all(|offset| {
-            let since = readers.get(offset.topic.as_str()).and_then(|&id| {
+            let since = readers.get(&*offset.topic).and_then(|&id| {
                 current
                     .active_since(&TaskId { subtopology: id.clone(), partition: offset.partition })
             });

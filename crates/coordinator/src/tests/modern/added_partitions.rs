@@ -32,7 +32,7 @@ fn a_deleted_or_expired_offset_ends_the_count_and_later_growth_counts_again() {
         test.commit(commit_of(1, 7));
         test.advance(Duration::from_hours(100));
         test.commit(commit_of(0, 8));
-        match deleted.map(|index| vec![(TOPIC.to_owned(), index)]) {
+        match deleted.map(|index| vec![(TOPIC.into(), index)]) {
             Some(partitions) => {
                 test.call(GroupRequest::DeleteOffsets(DeleteOffsets {
                     group_id: GROUP.into(),

@@ -263,7 +263,7 @@ impl Scenario {
             "records" => GroupRequest::ReportLogs(group_id, vec![(id(1), LogContent::Records)]),
             "delete-group" => GroupRequest::Delete { group_id },
             "delete" => {
-                let partitions = vec![(topic.to_owned(), 0)];
+                let partitions = vec![(topic.into(), 0)];
                 GroupRequest::DeleteOffsets(DeleteOffsets { group_id, partitions })
             }
             "start" => {

@@ -134,9 +134,9 @@ impl ShardTest {
     }
 
     fn describe(&self) -> TransactionDescription {
-        let request = TransactionRequest::Describe { transactional_id: ID.into() };
+        let request = TransactionRequest::Describe(vec![ID.into()]);
         match self.plan(&request).replies.remove(0).1 {
-            TransactionResponse::Described(Ok(description)) => description,
+            TransactionResponse::Described(mut described) => described.remove(0).unwrap(),
             other => panic!("not described: {other:?}"),
         }
     }

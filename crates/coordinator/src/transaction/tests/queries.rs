@@ -46,8 +46,8 @@ fn describe_returns_the_newest_transaction() {
     let summary = TransactionSummary { ids: 1, open: 1, oldest_open: Some(Duration::from_secs(1)) };
     assert_eq!(test.shard.summary(test.now), summary);
     for (id, code) in [("", ErrorCode::InvalidRequest), ("x", ErrorCode::TransactionalIdNotFound)] {
-        let response = test.send(TransactionRequest::Describe { transactional_id: id.into() });
-        assert_eq!(response, Some(TransactionResponse::Described(Err(code))));
+        let response = test.send(TransactionRequest::Describe(vec![id.into()]));
+        assert_eq!(response, Some(TransactionResponse::Described(vec![Err(code)])));
     }
 }
 

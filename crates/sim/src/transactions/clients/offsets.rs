@@ -112,7 +112,7 @@ impl OffsetFetch {
 pub fn commit(offsets: &[(i32, Offset)], note: &str, metadata: &MetadataImage) -> CommitOffsets {
     let topic_id = metadata.topics().get(TOPIC).expect("the topic must exist").topic_id();
     let offset = |(partition, offset): &(i32, Offset)| OffsetToCommit {
-        topic: TOPIC.to_owned(),
+        topic: TOPIC.into(),
         topic_id,
         partition: *partition,
         offset: *offset,

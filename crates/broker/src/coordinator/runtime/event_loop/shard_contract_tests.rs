@@ -11,7 +11,7 @@ use std::{
     time::Instant,
 };
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use prometheus::Registry;
 use tidelog_coordinator::{MemoryGrowth, Now, RequestId};
 use tidelog_journal::env::mem::MemFileSystem;
@@ -126,7 +126,7 @@ impl Shard for Recorder {
         self.records.push(event.clone());
     }
 
-    fn logged((_, logged): &(Offset, Logged)) -> Option<Logged> {
+    fn logged((_, logged): &(Offset, Logged), _: &mut BytesMut) -> Option<Logged> {
         Some(logged.clone())
     }
 

@@ -207,7 +207,7 @@ fn group_offset(group_id: Arc<str>, offset: Offset) -> GroupOffset {
 
 fn commit_of(topic: &str, topic_id: TopicId, offset: Offset) -> CommitOffsets {
     let offset = OffsetToCommit {
-        topic: topic.to_owned(),
+        topic: topic.into(),
         topic_id,
         partition: 0,
         offset,
