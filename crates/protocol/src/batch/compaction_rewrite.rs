@@ -110,7 +110,12 @@ pub fn rewrite(
     let mut records = Vec::with_capacity(decompressed.len());
     let mut max_timestamp = i64::MIN;
     header.records_count = 0;
+    let has_record_time = !header.is_log_append_time() && header.delete_horizon_ms().is_none();
     for span in kept {
+        // A removed record's later timestamp must not stay the base, which lookups by time read.
+        if header.records_count == 0 && has_record_time {
+            header.base_timestamp = header.base_timestamp.min(span.timestamp_ms);
+        }
         match header.base_timestamp == before.base_timestamp {
             true => records.raw(&decompressed[span.bytes.clone()]),
             false => put_rebased(&mut records, decompressed, &span, header.base_timestamp),
@@ -203,7 +208,7 @@ mod tests {
     const HORIZON_MS: i64 = 1_700_086_400_000;
 
     fn entry(codec: Compression) -> Entry {
-        let batch = BatchBuilder::new(1_700_000_000_000)
+        let batch = BatchBuilder::new(1_700_000_000_007)
             .producer(ProducerId(9), ProducerEpoch(3), 40)
             .record(1_700_000_000_007, Some(b"a"), Some(b"1"))
             .record(1_700_000_000_000, Some(b""), None)
@@ -264,6 +269,7 @@ mod tests {
                     let header = left.batch_header();
                     let max_timestamp = expected.iter().map(|record| record.1).max().unwrap();
                     assert_eq!(header.max_timestamp, max_timestamp);
+                    assert_eq!(header.latest_timestamp(), max_timestamp, "{keep:?}");
                     assert_eq!(header.delete_horizon_ms(), horizon);
                     assert_eq!(header.crc, crc(&left.header, &left.records));
                     assert_eq!(header.compression(), Some(codec));
