@@ -28,7 +28,7 @@ from compare.features.site import (
     producing,
     quotas_for,
 )
-from compare.features.wire import Message, expect, values_at
+from compare.features.wire import Message, concurrent_round_trips, expect, values_at
 from compare.rounds import P99_SAMPLES_MIN
 from compare.runs import bench
 from compare.tables import Report, figures
@@ -311,15 +311,18 @@ def heartbeats(site: Site) -> Trial:
     return partial(one_by_one, site, "Heartbeat", [member] * (site.size // 10))
 
 
-def join_one_group(kind: str, share: int, site: Site) -> Trial:
-    """Members join a new group in turn, for the wide topic. Afterwards they leave."""
+def join_one_group(kind: str, share: int, width: int, site: Site) -> Trial:
+    """Members join a new group for the wide topic, `width` at a time. Afterwards they leave."""
     site.await_coordinator()
     api, members = f"{kind}GroupHeartbeat", site.shapes.names("member", site.size // share)
 
     def trial() -> float:
         group = site.new_name("joined")
-        seconds = one_by_one(site, api, [joining(kind, group, member, site.wide_topic)
-                                         for member in members])
+        joins = [site.client.encode(api, **joining(kind, group, member, site.wide_topic))
+                 for member in members]
+        seconds, responses = concurrent_round_trips(site.addresses.kafka_api, joins, width)
+        for response in responses:
+            site.client.decode(api, response)
         described = site.client.call(f"{kind}GroupDescribe", GroupIds=[group])
         expect("members", len(values_at(described, "Groups.Members")), len(members))
         one_by_one(site, api, [{"GroupId": group, "MemberId": member, "MemberEpoch": -1}
@@ -432,9 +435,11 @@ ROWS = [
     beside_kafka("OffsetCommit", commit_offsets, limit=1.2),
     beside_kafka("OffsetDelete", delete_offsets),
     beside_kafka("DeleteGroups", delete_groups, is_bound_by_sync=True),
-    beside_kafka("ConsumerGroupHeartbeat, joins", partial(join_one_group, "Consumer", 1),
+    beside_kafka("ConsumerGroupHeartbeat, joins", partial(join_one_group, "Consumer", 1, 50),
                  limit=1.2),
-    beside_kafka("ShareGroupHeartbeat, joins", partial(join_one_group, "Share", 10),
+    beside_kafka("ConsumerGroupHeartbeat, joins in turn", partial(join_one_group, "Consumer", 1, 1),
+                 is_bound_by_sync=True),
+    beside_kafka("ShareGroupHeartbeat, joins", partial(join_one_group, "Share", 10, 1),
                  is_bound_by_sync=True),
     beside_kafka("InitProducerId", init_producer_ids, is_bound_by_sync=True),
     beside_kafka("DeleteRecords", delete_records, is_bound_by_sync=True),

@@ -10,6 +10,7 @@ import struct
 import time
 import zipfile
 from collections.abc import Iterator
+from contextlib import ExitStack
 from functools import cache
 from io import BytesIO
 from pathlib import Path
@@ -104,6 +105,23 @@ class Client:
             return dict(read_value(source, known, is_flexible))
         except WrongResult as error:
             raise WrongResult(f"{api}: {error}") from None
+
+
+def concurrent_round_trips(address: str, requests: list[Request],
+                           width: int) -> tuple[float, list[bytearray]]:
+    """Keeps one request in flight on each of `width` new connections."""
+    with ExitStack() as stack:
+        connections = [stack.enter_context(connect(address)) for _ in requests[:width]]
+        responses: list[bytearray] = []
+        started = time.perf_counter()
+        for connection, request in zip(connections, requests, strict=False):
+            connection.sendall(request.frame)
+        for index in range(len(requests)):
+            connection = connections[index % width]
+            responses.append(receive(connection, int.from_bytes(receive(connection, 4))))
+            if index + width < len(requests):
+                connection.sendall(requests[index + width].frame)
+        return time.perf_counter() - started, responses
 
 
 def values_at(message: Message, path: str) -> list[Any]:
