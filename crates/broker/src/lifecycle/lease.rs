@@ -27,6 +27,8 @@ use tokio::{
 };
 use tracing::warn;
 
+use crate::config::heartbeat_fencing_timeouts::HEARTBEATS_PER_TIMEOUT;
+
 /// Interval between checks for partitions that another broker may lead.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// How many consecutive checks must find a possible new leader before client connections are
@@ -144,9 +146,8 @@ impl BrokerLease {
     fn on_fetch(&self, from: BrokerId, now: Instant) {
         let before = lock(&self.fetched_at).insert(from, now);
         let has_restarted = lock(&self.died_at).remove(&from).is_some();
-        let lease = Duration::from_millis(self.duration_ms());
         let mut resumed_at = lock(&self.resumed_at);
-        if !has_restarted && before.is_some_and(|before| now - before > lease) {
+        if !has_restarted && before.is_some_and(|before| now - before > self.fetch_gap_max()) {
             resumed_at.insert(from, now);
         } else if resumed_at.get(&from).is_some_and(|resumed| now - *resumed >= BACKLOG_MAX) {
             resumed_at.remove(&from);
@@ -187,6 +188,14 @@ impl BrokerLease {
         self.lease_ms.load(Ordering::Relaxed)
     }
 
+    /// Returns how long a fetch shows that its follower hasn't taken over: the silence timeout less
+    /// the longest heartbeat interval. A pause may begin that long after a heartbeat, and just
+    /// after a fetch.
+    fn fetch_gap_max(&self) -> Duration {
+        let silence = Duration::from_millis(self.duration_ms()) / 5 * 6;
+        silence - silence / u32::from(HEARTBEATS_PER_TIMEOUT)
+    }
+
     /// Returns whether a follower has fetched, or reported synced records, within this time.
     pub fn has_replicated(&self, follower: BrokerId, within: Duration) -> bool {
         lock(&self.replicated_at).get(&follower).is_some_and(|at| at.elapsed() <= within)
@@ -199,14 +208,14 @@ impl BrokerLease {
             .is_some_and(|fetched_at| fetched_at.elapsed() <= within)
     }
 
-    /// Returns whether a follower has not fetched for a whole lease duration. A broker that was
-    /// detected as dead leads nothing, so it doesn't count as silent for one session. After that it
-    /// does, because it may only be partitioned from this node.
+    /// Returns whether a follower has not fetched for too long. A broker that was detected as dead
+    /// leads nothing, so it doesn't count as silent for one session. After that it does, because it
+    /// may only be partitioned from this node.
     fn is_silent(&self, follower: BrokerId) -> bool {
         let session = Duration::from_millis(self.session_ms.load(Ordering::Relaxed));
         let died_at = lock(&self.died_at).get(&follower).copied();
         let is_resuming = lock(&self.resumed_at).contains_key(&follower);
-        (is_resuming || !self.has_fetched(follower, Duration::from_millis(self.duration_ms())))
+        (is_resuming || !self.has_fetched(follower, self.fetch_gap_max()))
             && died_at.is_none_or(|died_at| died_at.elapsed() > session)
     }
 
@@ -360,6 +369,19 @@ mod tests {
         for (after_ms, is_silent) in [(0, true), (10, true), (250, false)] {
             lease.on_fetch(follower, now + Duration::from_millis(after_ms));
             assert_eq!(lease.is_silent(follower), is_silent, "after {after_ms} ms");
+        }
+    }
+
+    #[test]
+    fn a_fetch_just_before_a_pause_counts_only_until_the_earliest_fencing() {
+        // The pause begins at the end of a heartbeat interval of 20 s, and the timeout is 60 s.
+        for (paused_seconds, is_silent) in [(35, false), (41, true)] {
+            let (lease, follower) = (after_heartbeat(20 + paused_seconds, 0), BrokerId(2));
+            lease.on_fetch(follower, Instant::now() - Duration::from_secs(paused_seconds));
+            assert_eq!(lease.is_silent(follower), is_silent, "{paused_seconds}");
+            // This request has waited in the socket.
+            lease.on_fetch(follower, Instant::now());
+            assert_eq!(lease.is_silent(follower), is_silent, "{paused_seconds}");
         }
     }
 
