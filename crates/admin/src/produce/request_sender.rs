@@ -522,7 +522,7 @@ fn classify_partition(partition: i32, response: &PartitionProduceResponse) -> Pr
         Some(ErrorCode::None) => ProduceOutcome::Written(response.base_offset),
         Some(ErrorCode::DuplicateSequenceNumber) => ProduceOutcome::Written(-1),
         Some(ErrorCode::MessageTooLarge | ErrorCode::RecordListTooLarge) => {
-            ProduceOutcome::TooLarge(failure())
+            ProduceOutcome::TooLarge(failure().context("the record is too large"))
         }
         Some(ErrorCode::RequestTimedOut | ErrorCode::NotEnoughReplicasAfterAppend) => {
             ProduceOutcome::InDoubt(failure())

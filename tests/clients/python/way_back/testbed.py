@@ -137,8 +137,10 @@ class Testbed:
     def alter_as_advised(self, advice: str, topic: str) -> None:
         """Runs the quoted command for a topic in Kafka, through the super user's listener."""
         [command] = re.findall(f"`(tidelog topic alter {topic} [^`]*)`", advice)
-        command, server = command.split(" -b ")
+        command, flags = command.split(" -b ")
+        server, login = flags.split(" --command-config ")
         assert server in self.proxy.bootstrap.split(",")
+        assert login.endswith("/kafka.properties"), "the command must log in to Kafka"
         self.kafka.run(f"{command} --yes")
 
     def create_mirror(self) -> None:
