@@ -13,6 +13,8 @@ use crate::{User, form::Submissions, page::PageError, urls, user_slots::UserSlot
 const FIELDS_MAX: usize = 64;
 /// The query field that names the change which has led to a page.
 pub(crate) const NOTICE: &str = "done";
+/// Ends that field if the form was sent twice.
+pub(crate) const REPEATED: &str = "-repeated";
 
 /// An admitted request.
 #[derive(Clone)]

@@ -25,7 +25,7 @@ use self::{
 use crate::{
     html::inputs::hidden,
     page::{PageError, PageResult, Refresh, error_box, redirect, show},
-    visit::{Fields, Visit},
+    visit::{Fields, REPEATED, Visit},
 };
 
 /// The field with which the user confirms a preview.
@@ -58,7 +58,7 @@ pub(crate) trait Form: Serialize {
     /// Checks the fields and changes nothing. It runs again just before [`Form::apply`].
     async fn preview(&self, visit: &Visit, fields: &Fields) -> Result<Self::Preview, PageError>;
 
-    /// Makes the change, and returns the URL that shows the result.
+    /// Makes the change, and returns the URL that shows the result. It ends with the notice.
     async fn apply(
         &self,
         visit: &Visit,
@@ -129,7 +129,7 @@ pub(crate) async fn serve<F: Form>(
     let mut attempt = submission.lock().await;
     let earlier = attempt.as_ref().map(|it| (it.compare(digest(fields), arrived), &it.result));
     if let Some((Repetition::DoubleClick, Ok(url))) = earlier {
-        return redirect(visit, url);
+        return redirect(visit, &format!("{url}{REPEATED}"));
     }
     let form = match load().await {
         Ok(form) => form,

@@ -12,7 +12,7 @@ use crate::{
     assets,
     page::Refresh,
     urls,
-    visit::{NOTICE, Visit},
+    visit::{NOTICE, REPEATED, Visit},
 };
 
 const MENU: [(&str, &str); 5] = [
@@ -53,6 +53,9 @@ pub(crate) fn document(
                 main #content data-live[refresh == Refresh::Live] {
                     @if let Some(text) = visit.and_then(notice) {
                         p.box.good role="status" { (text) }
+                    }
+                    @if visit.is_some_and(|visit| visit.query.get(NOTICE).ends_with(REPEATED)) {
+                        p.soft { "The form was then sent a second time, which changed nothing." }
                     }
                     (content)
                 }
@@ -108,7 +111,7 @@ fn footer(visit: &Visit) -> Markup {
 
 /// The texts are fixed, so that no link can make the console say something else.
 fn notice(visit: &Visit) -> Option<&'static str> {
-    match visit.query.get(NOTICE) {
+    match visit.query.get(NOTICE).trim_end_matches(REPEATED) {
         "create" => Some("The topic was created."),
         "alter" => Some("The topic was changed."),
         "delete" => Some("The topic was deleted."),

@@ -40,6 +40,9 @@ fn a_repeated_form_takes_effect_once_and_an_edited_one_again() {
     let responses = thread::scope(|scope| {
         [(); 3].map(|()| scope.spawn(|| write("a"))).map(|click| click.join().expect("no panic"))
     });
+    let repeated = responses.iter().filter(|(_, body)| body.contains("produce-repeated")).count();
+    let (_, page) = console.get("topics/t?done=produce-repeated");
+    assert!(repeated == 2 && page.contains("a second time, which changed nothing"), "{repeated}");
     for (status, body) in responses {
         assert!(status == 200 && body.contains("/records/0/0?done=produce"), "{body}");
     }
