@@ -203,7 +203,7 @@ async fn next_step<F: Form>(form: &F, visit: &Visit, fields: &Fields) -> Step<F:
     Step::Apply(preview)
 }
 
-/// Changes nothing, and previews the inputs anew, without what the earlier preview has fixed.
+/// Refuses the change, and computes a new preview from the inputs alone.
 async fn refuse<F: Form>(form: &F, visit: &Visit, fields: &Fields, why: &str) -> Step<F::Preview> {
     let tip = "read what the form would do now, and confirm again";
     let error = PageError::new(StatusCode::CONFLICT, format!("nothing was changed: {why}"), tip);

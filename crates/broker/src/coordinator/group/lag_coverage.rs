@@ -1,7 +1,7 @@
 //! Bounds a group's lag in the partitions in which it has not committed yet.
 //!
 //! Its client may have started anywhere there. But the records that arrived after a member first
-//! got the partition are uncommitted, whoever owns the partition later.
+//! got the partition are uncommitted, even if another member owns the partition later.
 //!
 //! Architecture invariant: pure.
 
