@@ -73,8 +73,8 @@ class KeptCluster:
     """A cluster that lives through all runs, so that it stays warm. Between its runs, its processes
     are stopped with SIGSTOP, unless another program has started them."""
 
-    def __init__(self, cluster: Cluster, disk: Disk) -> None:
-        self.cluster, self.disk, self.disks = cluster, disk, [disk]
+    def __init__(self, cluster: Cluster, disk: Disk, *more_disks: Disk) -> None:
+        self.cluster, self.disk, self.disks = cluster, disk, [disk, *more_disks]
         self.topics: Topics | None = None
 
     @contextmanager
@@ -96,7 +96,8 @@ class KeptCluster:
             self.cluster.send(signal.SIGSTOP)
 
     def flush(self) -> None:
-        self.disk.sync()
+        for disk in self.disks:
+            disk.sync()
 
     def delete_topics(self) -> None:
         topics, self.topics = self.topics, None

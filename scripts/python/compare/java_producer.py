@@ -40,9 +40,12 @@ def java_producer(jars: Path, cluster: Cluster, topic: str,
 
 
 @contextmanager
-def default_producer(jars: Path, cluster: Cluster, topic: str) -> Iterator[Iterator[int]]:
-    """Like `java_producer`, but with its default settings and at full speed, once it has that."""
+def default_producer(jars: Path, cluster: Cluster, topic: str,
+                     *settings: str) -> Iterator[Iterator[int]]:
+    """Like `java_producer`, but with its defaults and `settings`, once it has its full speed."""
     flags = ["--record-size", str(FLAT_OUT_RECORD_BYTES), "--throughput", "-1"]
+    if settings:
+        flags += ["--command-property", *settings]
     with producer_performance(jars, cluster, topic, flags) as counts:
         next(islice(counts, RAMP_SECONDS - 1, None))
         yield counts

@@ -188,22 +188,20 @@ class Comparison:
         arguments, disk = self.arguments, self.disk
         self.hosts = {"tidelog": FreshCluster(arguments, disk),
                       "tidelog-cached": FreshCluster(arguments, disk, "wal.durability=page-cache")}
+        kafka_disks = {"kafka": [disk]}
         if arguments.wal_dir:
-            self.hosts["tidelog-wal"] = FreshCluster(arguments, disk,
-                                                     wal_disk=Disk(arguments.wal_dir))
-        clusters = {name: Cluster([Broker(address)], arguments.nodes)
-                    for name, address in other_brokers(arguments).items()}
-        if any(subject["broker"] == "kafka" and (loads & set(subject["loads"])) - set(STARTS)
-               for subject in self.subjects):
-            home = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=disk.directory)))
-            clusters["kafka"] = stack.enter_context(
-                kafka_cluster(arguments, home, arguments.nodes, *KEPT_KAFKA))
-            stack.callback(clusters["kafka"].send, signal.SIGKILL)  # its shutdown can take minutes
-            await_brokers(clusters["kafka"])
-            clusters["kafka"].send(signal.SIGSTOP)
-        for name, cluster in clusters.items():
-            self.hosts[name] = host = KeptCluster(cluster, disk)
-            if not cluster.home:
+            wal_disk = Disk(arguments.wal_dir)
+            self.hosts["tidelog-wal"] = FreshCluster(arguments, disk, wal_disk=wal_disk)
+            kafka_disks["kafka-two-disks"] = [disk, wal_disk]
+        kept = {name: KeptCluster(Cluster([Broker(address)], arguments.nodes), disk)
+                for name, address in other_brokers(arguments).items()}
+        for name, disks in kafka_disks.items():
+            if any(subject["broker"] == name and (loads & set(subject["loads"])) - set(STARTS)
+                   for subject in self.subjects):
+                kept[name] = self.start_kafka(stack, disks)
+        for name, host in kept.items():
+            self.hosts[name] = host
+            if not host.cluster.home:
                 stack.callback(host.delete_topics)
             say(f"warming up {name}")
             rates = warm_up_cluster(arguments, host)
@@ -212,6 +210,20 @@ class Comparison:
             if arguments.into and not all(map(has_settled, rates.values())):
                 sys.exit(f"{name} still gets faster, so nothing could be published: run this again")
             write(self.out / f"warm.{name}.1.json", {"warm_up": rates})
+
+    def start_kafka(self, stack: ExitStack, disks: list[Disk]) -> KeptCluster:
+        """Starts Kafka with a log directory on each disk, and pauses it."""
+        homes = [Path(stack.enter_context(tempfile.TemporaryDirectory(dir=disk.directory)))
+                 for disk in disks]
+        settings = [*KEPT_KAFKA]
+        if len(homes) > 1:  # only with one node; it replaces the key's earlier value
+            settings.append(f"log.dirs={','.join(str(home / 'node1') for home in homes)}")
+        cluster = stack.enter_context(
+            kafka_cluster(self.arguments, homes[0], self.arguments.nodes, *settings))
+        stack.callback(cluster.send, signal.SIGKILL)  # its shutdown can take minutes
+        await_brokers(cluster)
+        cluster.send(signal.SIGSTOP)
+        return KeptCluster(cluster, *disks)
 
     def measure_round(self, load: str, number: int) -> None:
         """Gives a load to each broker, in changing order, and saves the undisturbed round."""
@@ -258,10 +270,13 @@ def chosen_subjects(arguments: argparse.Namespace) -> list[Report]:
          "loads": SINGLE, "pair": "P", "of": ["tidelog-cached", "kafka"]},
     ]
     names = {name for each in known if each.get("pair") in arguments.pairs for name in each["of"]}
-    if arguments.wal_dir:  # its loads are those that are written twice
-        known.append({"name": "tidelog-wal", "title": "Tidelog, `wal.dir`", "broker": "tidelog-wal",
-                      "loads": ["p100", "p1000", "p10000"], "of": ["tidelog-wal", "kafka"]})
-        names.add("tidelog-wal")
+    if arguments.wal_dir:
+        written_twice, pair = ["p100", "p1000", "p10000"], ["tidelog-wal", "kafka-two-disks"]
+        known += [{"name": "tidelog-wal", "title": "Tidelog, `wal.dir`", "broker": "tidelog-wal",
+                   "loads": written_twice},
+                  {"name": "kafka-two-disks", "title": "Kafka, two `log.dirs`",
+                   "broker": "kafka-two-disks", "loads": written_twice, "of": pair}]
+        names.update(pair)
     others = [{"name": name, "title": f"{name}, as it is set up", "broker": name,
                "loads": [load for load in LOADS if load not in STARTS], "of": ["tidelog", name]}
               for name in other_brokers(arguments)]
@@ -311,7 +326,8 @@ def parse_arguments() -> argparse.Namespace:
                         help="Kafka's shortest warm-up; 60 on one node, 180 on three, "
                              f"{VOLUME_WARM_UP_SECONDS} on a simulated volume")
     parser.add_argument("--wal-dir", type=Path, metavar="DIRECTORY",
-                        help="also measure Tidelog with its wal.dir here, on a second disk")
+                        help="a second disk: also measure Tidelog with its wal.dir there, and "
+                             "Kafka with a second entry of log.dirs")
     parser.add_argument("--broker", action="append", default=[], metavar="NAME=HOST:PORT",
                         help="compare with this one too; it must be running; may be repeated")
     parser.add_argument("--in-memory", action="store_true",

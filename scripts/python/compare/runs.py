@@ -12,7 +12,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 
@@ -132,8 +132,10 @@ def measure_load(arguments: argparse.Namespace, load: Load, host: Host, cluster:
     prepare_topics(load, cluster, topics, host, put_on)
     cpu_before, written_before = cluster.cpu_seconds(), written_bytes(host)
     meter, usage, started = DisturbanceMeter(cpu_before), UsageMeter(cluster), time.monotonic()
-    is_flushed = load.counts_writes and cluster.home
-    with disk.early_write_back(load.partitions) if is_flushed else nullcontext():
+    with ExitStack() as write_backs:
+        if load.counts_writes and cluster.home:
+            for each in host.disks:
+                write_backs.enter_context(each.early_write_back(load.partitions))
         report = put_on([*topics.flags(), *load.timed_flags(arguments.duration)])
         if not cluster.home:  # an unknown process can't be told from the others on this machine
             return report

@@ -211,8 +211,8 @@ class Subject:
             # The load is light, and the kernel reports processor time in steps of 10 ms.
             return cost_of_records(self.cluster, counts, 2 * seconds)
 
-    def run_default_producer(self, topic: str, seconds: int) -> Report:
-        with default_producer(self.arguments.kafka, self.cluster, topic) as counts:
+    def run_default_producer(self, topic: str, seconds: int, *settings: str) -> Report:
+        with default_producer(self.arguments.kafka, self.cluster, topic, *settings) as counts:
             found = cost_of_records(self.cluster, counts, seconds)
         return found | {"mb": found["records"] * FLAT_OUT_RECORD_BYTES / MB}
 

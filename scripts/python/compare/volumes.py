@@ -3,6 +3,8 @@
     LATENCY_US=2000 scripts/with-volume scripts/compare volumes
     LATENCY_US=2000 GIB=2 scripts/with-volume scripts/with-volume scripts/with-volume \\
         scripts/compare volumes --loads steady,slow-disk
+    LATENCY_US=2000 scripts/with-volume scripts/compare volumes --loads java-1 \\
+        --java batch.size=65536 --java batch.size=262144,linger.ms=20
 
 Tidelog syncs, and Kafka acknowledges from its page cache.
 """
@@ -15,7 +17,7 @@ import statistics
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -61,8 +63,8 @@ def median_write(flags: Flags, subject: Subject, topic: str) -> float:
     return float(report["runs"][0]["operations"]["produce"]["latency_ms"]["p50"])
 
 
-def java_rate(subject: Subject, topic: str) -> float:
-    return float(subject.run_default_producer(topic, SECONDS)["mb"])
+def java_rate(subject: Subject, topic: str, settings: Sequence[str] = ()) -> float:
+    return float(subject.run_default_producer(topic, SECONDS, *settings)["mb"])
 
 
 def steady(subject: Subject, topic: str) -> float:
@@ -110,8 +112,7 @@ def main() -> None:
               f"The disk's round trip takes {round_trip_ms(arguments.dir):.2f} ms.\n\n"
               f"{table(head)}", end="", flush=True)
         subjects = start_subjects(arguments, stack, proxy)
-        for name in arguments.loads:
-            load = LOADS[name]
+        for name, load in chosen_loads(arguments):
             found: dict[str, list[float]] = {subject.name: [] for subject in subjects}
             for number in range(arguments.rounds):
                 for subject in rotated(subjects, number):
@@ -121,6 +122,17 @@ def main() -> None:
             ours, theirs = found.values()
             row = [name, load.figure, with_range(ours), with_range(theirs), ratio(ours, theirs)]
             print(table([row]), end="", flush=True)
+
+
+def chosen_loads(arguments: argparse.Namespace) -> Iterator[tuple[str, VolumeLoad]]:
+    """The table's rows. A load of Java's producer has a further one for each --java."""
+    for name in arguments.loads:
+        load = LOADS[name]
+        yield name, load
+        if load.measure is java_rate:
+            for settings in arguments.java:
+                measure = partial(java_rate, settings=settings.split(","))
+                yield f"{name}, `{settings}`", load._replace(measure=measure)
 
 
 def round_trip_ms(directory: Path) -> float:
@@ -181,6 +193,9 @@ def parse_arguments() -> argparse.Namespace:
                                      formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--loads", type=lambda text: text.split(","), default=list(LOADS)[:-1],
                         help=f"some of {', '.join(LOADS)} (default: all but the last)")
+    parser.add_argument("--java", action="append", default=[], metavar="KEY=VALUE,...",
+                        help="also run java-1 and java-12 with these settings of the producer; "
+                             "may be repeated")
     parser.add_argument("--rounds", type=int, default=ROUNDS_MIN)
     parser.add_argument("--warmup", type=int, default=60, metavar="SECONDS",
                         help="Kafka's warm-up, for each node (default: %(default)s)")
