@@ -69,7 +69,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} refuses writes: too few replicas are in sync"
-          description: "Partitions that refuse writes with acks=all: {{ $value }}. Other nodes are down or too slow."
+          description: "Partitions that acknowledge no writes: {{ $value }}. Other nodes are down or too slow."
           runbook_url: "docs/operations/runbooks.md#toofewreplicasinsync"
       - alert: UnderReplicated
         expr: tidelog_partitions_under_replicated{job="tidelog"} > 0
@@ -453,7 +453,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has no active controller"
-          description: "Topics and settings can't change through this node. Partitions work while their in-sync replicas reach each other."
+          description: "Topics and settings can't change through this node. Partitions work while all their replicas are in sync."
           runbook_url: "docs/operations/runbooks.md#raftnoleader"
       # A node reaches itself and those that it has a connection to. It may never have had any.
       - record: instance:tidelog_nodes_reached:count

@@ -95,7 +95,7 @@ tests:
           - exp_labels: {severity: critical, job: tidelog, instance: a}
             exp_annotations:
               summary: "a refuses writes: too few replicas are in sync"
-              description: "Partitions that refuse writes with acks=all: 3. Other nodes are down or too slow."
+              description: "Partitions that acknowledge no writes: 3. Other nodes are down or too slow."
               runbook_url: docs/operations/runbooks.md#toofewreplicasinsync
       - {alertname: TooFewReplicasInSync, eval_time: 6m, exp_alerts: []}
 
@@ -571,7 +571,7 @@ tests:
           - exp_labels: {severity: critical, job: tidelog, instance: a}
             exp_annotations:
               summary: a has no active controller
-              description: Topics and settings can't change through this node. Partitions work while their in-sync replicas reach each other.
+              description: Topics and settings can't change through this node. Partitions work while all their replicas are in sync.
               runbook_url: docs/operations/runbooks.md#raftnoleader
       - {alertname: RaftNoLeader, eval_time: 9m, exp_alerts: []}
 

@@ -211,7 +211,7 @@ metrics_table! {
         pub bytes_out: IntCounter = counter("tidelog_replication_bytes_out_total");
         /// Partitions led here with a replica out of sync, not counting those being added.
         pub under_replicated: IntGauge = gauge("tidelog_partitions_under_replicated");
-        /// Partitions led here that refuse writes with acks=all: too few replicas are in sync.
+        /// Partitions led here that acknowledge no writes: too few replicas are in sync.
         pub under_min_isr: IntGauge = gauge("tidelog_partitions_under_min_isr");
         /// Partitions led here that have exactly their minimum of replicas in sync.
         pub at_min_isr: IntGauge = gauge("tidelog_partitions_at_min_isr");

@@ -100,7 +100,7 @@ settings! {
         /// How long a new record stays uncompacted, in milliseconds. Raise it if consumers must see
         /// every change of a key.
         min_compaction_lag_ms: i64 = "min.compaction.lag.ms", COUNT_LONG, "0";
-        /// Replicas that must be in sync for a write with `acks=all`. A number above the topic's
+        /// Replicas that must be in sync to acknowledge a write. A number above the topic's
         /// replicas counts as all of them.
         min_insync_replicas: u32 =
             "min.insync.replicas", Kind::Int { min: 1, max: i32::MAX as i64 }, "1";

@@ -113,7 +113,7 @@ settings! {
         broker_heartbeat_interval_ms: i32 = "broker.heartbeat.interval.ms",
             Kind::Int { min: 10, max: INT_MAX }, "500";
         /// How long a replica may lag behind its leader without progress and still count as in
-        /// sync, in milliseconds. A replica that is stuck can delay writes with `acks=all` for this
+        /// sync, in milliseconds. A replica that is stuck can delay acknowledgements for this
         /// long. One that makes progress may lag for 30 s, while the leader slows its producers.
         replica_lag_time_max_ms: i64 = "replica.lag.time.max.ms",
             Kind::Long { min: 100, max: 86_400_000 }, "1500";
@@ -286,7 +286,7 @@ settings! {
         /// error until others end.
         transaction_partition_max_open: i32 = "transaction.partition.max.open",
             Kind::Int { min: 1, max: 1_000_000 }, "5000";
-        /// Replicas that must be in sync for a write with `acks=all`. A number above a topic's
+        /// Replicas that must be in sync to acknowledge a write. A number above a topic's
         /// replicas counts as all of them. In a cluster the first node's value holds for all:
         /// change it with `tidelog config set`. Unless this is set, it is 2 for partitions with
         /// three or more replicas.
