@@ -270,18 +270,19 @@ impl<'a> FileReader<'a> {
     ) -> Result<(ScanItem<F, P>, HeaderBytes<'_>), DiskError> {
         let FoundFrame { position, frame, mut copy } = found;
         let bytes = F::HEADER_BYTES + frame.payload_bytes();
-        if copy.is_none() {
+        let is_verified = copy.is_none() && {
             let in_file = self.bytes_at(position, bytes)?;
-            if !is_intact::<F>(None, in_file, bytes) {
-                let (_, copied) = self.first_copied::<F>(position + 1, frame.sequence())?;
-                copy = copied.filter(|copied| copied.position == position).and_then(|c| c.copy);
-                let in_file = self.bytes_at(position, bytes)?;
-                copy = copy.filter(|copy| is_intact::<F>(Some(copy), in_file, bytes));
-            }
+            is_intact::<F>(None, in_file, bytes)
+        };
+        if copy.is_none() && !is_verified {
+            let (_, copied) = self.first_copied::<F>(position + 1, frame.sequence())?;
+            copy = copied.filter(|copied| copied.position == position).and_then(|c| c.copy);
+            let in_file = self.bytes_at(position, bytes)?;
+            copy = copy.filter(|copy| is_intact::<F>(Some(copy), in_file, bytes));
         }
         let in_file = self.bytes_at(position, bytes)?;
         let (in_place, payload) = in_file.split_at(F::HEADER_BYTES.min(in_file.len()));
-        let item = match is_intact::<F>(copy.as_deref(), in_file, bytes) {
+        let item = match is_verified || is_intact::<F>(copy.as_deref(), in_file, bytes) {
             true => {
                 let kept = keep(&frame, payload);
                 ScanItem::Intact(frame, kept)
