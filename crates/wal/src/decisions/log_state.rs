@@ -15,7 +15,7 @@ use tidelog_types::{Entry, Offset, transaction_messages::AbortFile};
 use crate::{
     decisions::{
         early_routing::{ActiveEarlyFile, BurstHistory},
-        tail_cache::{Tail, TailEntry},
+        tail_cache::{RecentSpills, Tail, TailEntry},
     },
     files::early_segments::EarlyFile,
     formats::{
@@ -50,6 +50,7 @@ pub(crate) struct SegmentTruncation {
 #[cfg_attr(test, derive(Clone))]
 pub(crate) struct LogState {
     pub(crate) tail: Tail,
+    pub(crate) recent_spills: RecentSpills,
     pub(crate) log_start: Offset,
     pub(crate) log_end: Offset,
     pub(crate) durable_end: Offset,

@@ -55,6 +55,42 @@ impl Evicted {
     }
 }
 
+/// Where a partition's spills began in the node's last two refills of the tail cache. Even the
+/// largest cache would have evicted earlier batches, so a read of those is no reason to enlarge it.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct RecentSpills {
+    /// The number of the refill with the partition's last spill, if it had one.
+    refill: Option<u64>,
+    /// The first offset that was spilled in that refill.
+    start: Offset,
+    /// The first offset that was spilled in that refill or the one before.
+    previous_start: Offset,
+}
+
+impl RecentSpills {
+    /// Records that the batches from `from` on were spilled during `refill`.
+    pub(crate) fn record(&mut self, refill: u64, from: Offset) {
+        if self.refill != Some(refill) {
+            self.previous_start = self.first_offset(refill).unwrap_or(from);
+            self.start = from;
+            self.refill = Some(refill);
+        }
+    }
+
+    /// Returns whether the spilled `offset` was spilled during `refill` or the one before.
+    pub(crate) fn contains(&self, refill: u64, offset: Offset) -> bool {
+        self.first_offset(refill).is_some_and(|first| first <= offset)
+    }
+
+    fn first_offset(&self, refill: u64) -> Option<Offset> {
+        match refill.saturating_sub(self.refill?) {
+            0 => Some(self.previous_start),
+            1 => Some(self.start),
+            _ => None,
+        }
+    }
+}
+
 /// A partition's cached batches in offset order. Damaged ranges may leave gaps, but batches never
 /// overlap.
 #[derive(Debug, Default)]

@@ -402,7 +402,10 @@ impl Log {
         let metrics = &self.shared.metrics;
         let Some(entries) = state.tail.iter_from(from, state.spilled_end) else {
             metrics.tail_misses.inc();
-            self.shared.spill_status.spilled_since_miss.store(0, Ordering::Relaxed);
+            let status = &self.shared.spill_status;
+            if state.recent_spills.contains(status.refills(&self.shared.config), from) {
+                status.spilled_since_miss.store(0, Ordering::Relaxed);
+            }
             return Ok(cold(upper));
         };
         metrics.tail_hits.inc();

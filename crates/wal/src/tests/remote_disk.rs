@@ -153,15 +153,21 @@ fn bursts_soon_start_no_more_segments_and_a_longer_load_is_written_once_again() 
 }
 
 #[test]
-fn more_spilled_batches_stay_cached_only_while_readers_lag() {
+fn more_spilled_batches_stay_cached_only_while_readers_lag_slightly() {
     let (small, large) = (512 << 10, 1 << 20);
     let config = WalConfig { cached_bytes: large, tail_bytes_base: small, ..config() };
     let mut test = Test::with_config(1, false, config);
-    for (reads, written, expected) in
-        [(false, 2 * large, small), (true, 2 * large, large), (false, 16 * large, small)]
-    {
-        if reads {
-            test.logs[0].read(Offset(0), Offset(1), 1, true).unwrap();
+    // A read starts this many bytes before the cached batches.
+    for (lag, written, expected) in [
+        (None, 4 * large, small),
+        (Some(3 * large), 2 * large, small),
+        (Some(large / 4), 2 * large, large),
+        (None, 16 * large, small),
+    ] {
+        if let Some(lag) = lag {
+            let cached_from = test.logs[0].inner.state().tail.start().unwrap();
+            let from = Offset(cached_from.0 - (lag / BATCH_BYTES) as i64);
+            test.logs[0].read(from, from.plus(1), 1, true).unwrap();
         }
         for _ in 0..written / (50 * BATCH_BYTES) {
             test.write(50);

@@ -438,7 +438,13 @@ impl Spill {
                 LogDisposition::Removed
             }
         };
+        let spilled_from = state.spilled_end;
         let outcome = checkpoint_partition(log.id, &mut state, spilled, disposition, context);
+        if let Some(spilled) = spilled.filter(|_| outcome.is_spilled) {
+            let status = &self.shared.spill_status;
+            status.spilled_bytes.fetch_add(spilled.batch_bytes, Ordering::Relaxed);
+            state.recent_spills.record(status.refills(&self.shared.config), spilled_from);
+        }
         // Set the flags under the log's lock: the writer checks them after it has recorded what
         // became durable.
         match outcome.follow_up {

@@ -15,7 +15,8 @@ use crate::{decisions::tail_cache::TailEntry, shared::log::LogInner, threads::sp
 /// Batches are evicted in steps of the tail cache's base size divided by this, so that the newest
 /// stay cached. An idle node keeps one step.
 const EVICTION_DIVISOR: u64 = 16;
-/// After a read has missed the cache, the cache stays large until it has been refilled this often.
+/// After a read has missed recently spilled batches, the cache stays large until it has been
+/// refilled this often.
 const REFILLS_AFTER_MISS: u64 = 16;
 /// The drop in the tail cache's size that is worth returning to the operating system.
 const RELEASE_BYTES_MIN: u64 = 4 << 20;
