@@ -13,7 +13,12 @@ use tidelog_journal::env::{
 use tidelog_types::Offset;
 
 use super::support::*;
-use crate::{Log, Snapshot, WalConfig, threads::Step};
+use crate::{
+    Log, Snapshot, WalConfig,
+    common::paths::partition_dir,
+    files::{file_cache::FileCache, segment::Segments},
+    threads::Step,
+};
 
 /// Returns a config that allows many WAL files, so that the limit cannot hide files leaked by
 /// restarts.
@@ -114,6 +119,23 @@ fn startup_opens_only_the_last_segment_and_measures_the_others_later() {
     let (log, _) = node.log(0);
     node.load_summaries();
     assert_eq!(log.size_bytes(), bytes);
+}
+
+#[test]
+fn a_prefetch_reads_an_index_but_keeps_no_file_open_and_ignores_errors() {
+    let faults = FaultFileSystem::new(Arc::new(MemFileSystem::new()));
+    let fs: Arc<dyn FileSystem> = Arc::new(faults.clone());
+    let mut node = start(&fs);
+    let (log, _) = node.log(0);
+    node.append(&log, 1, 900, 1);
+    node.write().unwrap();
+    node.spill().unwrap();
+    let files = FileCache::new(fs, config().open_files_max);
+    let dir = partition_dir(&config(), log.id());
+    faults.inject(Fault::eio(Call::Read).on_path(".seek"));
+    Segments::prefetch(&files, &dir, Offset(1));
+    assert!(faults.faults_triggered() > 0, "the index was not read");
+    assert_eq!(files.open_readers(), 0);
 }
 
 #[test]

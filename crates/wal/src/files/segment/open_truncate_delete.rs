@@ -7,7 +7,7 @@ use tidelog_types::Offset;
 
 use super::{
     SegmentReader, Segments, SegmentsConfig, SegmentsReport,
-    batch_scan::{LogFile, ScanEnd, scan_batches},
+    batch_scan::{Holes, LogFile, ScanEnd, scan_batches},
     log_segment::{Segment, SegmentExtent, base_of, index_base_of, marker_base_of},
     swap_compacted::recover_swaps,
     trim_unused_tail::damaged_tail_start,
@@ -163,6 +163,18 @@ impl Segments {
             report.damaged.push(end.max(log_start)..recovery_point);
         }
         Ok((segments, report))
+    }
+
+    /// Reads into the page cache what [`Segments::open`] needs from a directory, and changes
+    /// nothing. It ignores errors, which opening the segments meets again.
+    pub(crate) fn prefetch(files: &FileCache, dir: &Path, recovery_point: Offset) {
+        let Ok(names) = files.fs().list(dir) else { return };
+        let bases = names.iter().filter_map(|path| base_of(path));
+        let Some(base) = bases.filter(|base| *base < recovery_point).max() else { return };
+        // Only a scan of the batches would use the index interval and the holes.
+        let last = Segment::new(files, dir, base, 0, Holes::None, None);
+        let _ = last.last_entry_below(files, recovery_point, u64::MAX);
+        last.close_descriptors(files);
     }
 
     /// Durably removes all batches from `to` on, after waiting for reads in progress. `to` must be

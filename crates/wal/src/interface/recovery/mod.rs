@@ -6,6 +6,7 @@
 
 mod initial_checkpoint;
 mod load_snapshots;
+mod prefetch_indexes;
 pub(crate) mod replay;
 pub(crate) mod report;
 
@@ -27,6 +28,7 @@ use tidelog_types::{BATCH_HEADER_LEN, Entry, Offset, TopicIdPartition, Uuid};
 use self::{
     initial_checkpoint::{apply_truncations, write_checkpoint},
     load_snapshots::load_snapshots,
+    prefetch_indexes::prefetch_indexes_during,
     replay::Replay,
 };
 use crate::{
@@ -115,9 +117,12 @@ pub(crate) fn recover(
     };
     let extent = ScanRange { oldest_needed: checkpoint.oldest_needed.max(1), end };
     let mut early = EarlyReader::new(&*fs, &config.dir, true);
-    let mut scan = scan(&chain.files, extent, |header, payload| {
-        let is_needed = replay_needs(&checkpoint, header);
-        is_needed.then(|| batch_of(header, payload, &mut early)).flatten()
+    let files = FileCache::new(Arc::clone(&fs), config.open_files_max);
+    let mut scan = prefetch_indexes_during(&config, &files, &checkpoint, || {
+        scan(&chain.files, extent, |header, payload| {
+            let is_needed = replay_needs(&checkpoint, header);
+            is_needed.then(|| batch_of(header, payload, &mut early)).flatten()
+        })
     })?;
     let read_jobs = config.open_files_max.read_jobs();
     early.read_batches(&mut scan, read_jobs, |header| replay_needs(&checkpoint, header))?;
@@ -141,7 +146,6 @@ pub(crate) fn recover(
     let next_early_file = early.next_number();
     replay.attach_early_batches(early.into_batches(next_sequence));
 
-    let files = FileCache::new(Arc::clone(&fs), config.open_files_max);
     let dirs = remove_orphan_dirs(&config, &*fs, &checkpoint)?;
     remove_renamed_logs(&config, &*fs, &dirs, &mut checkpoint, &mut replay)?;
     let mut segments = open_segments(&config, &files, &checkpoint, &dirs, &mut replay, &metrics)?;
