@@ -1,16 +1,14 @@
 //! Manages the file descriptors and read buffers for all segments of a data directory.
 //!
-//! Reading (an LRU cache), writing and `sendfile` each have their own descriptor limit.
+//! Reading (a cache), writing and `sendfile` each have their own descriptor limit.
 
 use std::{
     io,
-    num::NonZeroUsize,
     os::fd::OwnedFd,
     path::Path,
     sync::{Arc, Mutex, MutexGuard, Weak, atomic::Ordering},
 };
 
-use lru::LruCache;
 use tidelog_journal::{
     buffer_pool::DiskBuffers,
     env::{Caching, File, FileSystem, OpenMode},
@@ -23,7 +21,10 @@ use crate::{
         config::SegmentFilesMax,
         fs_ops::{SegmentError, sync_error},
     },
-    files::{file_deletion::DeletionQueue, recycled_segments::RecycledSegments},
+    files::{
+        file_deletion::DeletionQueue, recycled_segments::RecycledSegments,
+        scan_resistant_cache::ScanResistantCache,
+    },
     sync::{AtomicBool, AtomicU64, AtomicUsize, lock},
 };
 
@@ -40,11 +41,13 @@ const SENT_PRUNE_MIN: usize = 64;
 /// to another file.
 pub(crate) type FileId = u64;
 
+type OpenReaders = ScanResistantCache<(FileId, Caching), Arc<dyn File>>;
+
 /// Open segment files, shared by all partitions of a data directory.
 #[derive(Debug)]
 pub struct FileCache {
     fs: Arc<dyn FileSystem>,
-    readers: Mutex<LruCache<(FileId, Caching), Arc<dyn File>>>,
+    readers: Mutex<OpenReaders>,
     buffers: Arc<DiskBuffers>,
     /// Files that were removed from their logs and await deletion.
     removals: DeletionQueue,
@@ -71,12 +74,9 @@ impl FileCache {
     pub fn new(fs: Arc<dyn FileSystem>, files_max: impl Into<SegmentFilesMax>) -> Arc<FileCache> {
         let files_max = files_max.into();
         let SegmentFilesMax { reading, writing, sending } = files_max;
-        // Allocate lazily: the configured limit may be larger than memory could hold.
-        let mut readers = LruCache::unbounded();
-        readers.resize(NonZeroUsize::new(reading).unwrap_or(NonZeroUsize::MIN));
         Arc::new(FileCache {
             fs,
-            readers: Mutex::new(readers),
+            readers: Mutex::new(OpenReaders::new(reading)),
             buffers: Arc::default(),
             removals: DeletionQueue::default(),
             recycled_segments: RecycledSegments::default(),
@@ -164,8 +164,8 @@ impl FileCache {
     /// Closes the cached read descriptors of a deleted or replaced file.
     pub(crate) fn evict(&self, id: FileId) {
         let mut readers = self.readers();
-        readers.pop(&(id, Caching::Buffered));
-        readers.pop(&(id, Caching::Direct));
+        readers.remove(&(id, Caching::Buffered));
+        readers.remove(&(id, Caching::Direct));
     }
 
     /// Opens a file for writing.
@@ -276,7 +276,8 @@ impl FileCache {
             return Ok(Arc::clone(file));
         }
         let file = self.open(path, OpenMode::Read, caching)?;
-        self.readers().put((id, caching), Arc::clone(&file));
+        let evicted = self.readers().insert((id, caching), Arc::clone(&file));
+        drop(evicted); // closes a file, which other readers need not wait for
         Ok(file)
     }
 
@@ -289,21 +290,14 @@ impl FileCache {
     fn with_descriptors<T>(&self, call: impl Fn() -> io::Result<T>) -> io::Result<T> {
         match call() {
             Err(error) if classify(&error) == FsErrorClass::TooManyOpenFiles => {
-                self.evict_half();
+                self.readers().evict_half();
                 call()
             }
             called => called,
         }
     }
 
-    fn evict_half(&self) {
-        let mut readers = self.readers();
-        for _ in 0..readers.len().div_ceil(2) {
-            readers.pop_lru();
-        }
-    }
-
-    fn readers(&self) -> MutexGuard<'_, LruCache<(FileId, Caching), Arc<dyn File>>> {
+    fn readers(&self) -> MutexGuard<'_, OpenReaders> {
         lock(&self.readers)
     }
 }

@@ -7,5 +7,6 @@ pub(crate) mod file_cache;
 pub(crate) mod file_deletion;
 pub(crate) mod recycled_segments;
 pub(crate) mod reuse_eviction;
+mod scan_resistant_cache;
 pub mod segment;
 pub(crate) mod stray_dirs;
