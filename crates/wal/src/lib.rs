@@ -129,6 +129,7 @@ pub use files::segment::{
 pub use interface::threadless_wal::{SteppedCleaner, SteppedWal};
 pub use interface::{
     header_scan::BatchHeaders,
+    intact_range::IntactRange,
     partition_log::{self, Log, LogDamage, ReadOutcome, Reclaimable},
     recovery::report::{Recovered, RecoveredPartition, TornTailReport},
     segment_repair::{RepairStep, SegmentRepair},

@@ -15,6 +15,7 @@ pub(crate) mod error_codes;
 mod fetch_watch;
 pub(crate) mod fetcher_assignments;
 mod follower;
+mod greatest_timestamp;
 mod handover;
 pub(crate) mod housekeeping;
 pub(crate) mod isr_watch;
@@ -91,6 +92,7 @@ pub struct Partition {
     topic_counters: Arc<TopicCounters>,
     /// The traffic since the last sample.
     pub(crate) counters: PartitionCounters,
+    greatest_timestamp: greatest_timestamp::GreatestTimestamp,
 }
 
 /// A snapshot of a partition's offsets.

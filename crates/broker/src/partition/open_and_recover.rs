@@ -50,7 +50,13 @@ impl Partition {
         let log = Arc::new(wal.open_log(id, settings, observer)?);
         assert!(shared.log.set(Arc::downgrade(&log)).is_ok(), "partition {id} was opened twice");
         replay(&mut shared.lock().replica, &log, now_ms);
-        Ok(Partition { log, shared, topic_counters: Arc::default(), counters: Default::default() })
+        Ok(Partition {
+            log,
+            shared,
+            topic_counters: Arc::default(),
+            counters: Default::default(),
+            greatest_timestamp: Default::default(),
+        })
     }
 }
 

@@ -13,11 +13,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures_util::FutureExt as _;
+use futures_util::{FutureExt as _, future::join};
 use tidelog_protocol::batch::record_iterator::{RecordFinder, RecordInfo};
 use tidelog_remote::Block;
 use tidelog_types::{Compression, Entry, ErrorCode, LeaderEpoch, Offset};
-use tidelog_wal::{CandidateBatches, ColdReply, ReadError, SearchTarget};
+use tidelog_wal::{CandidateBatches, ColdReply, IntactRange, ReadError, SearchTarget};
 use tokio::sync::oneshot;
 
 use super::{Partition, error_codes, replica_manager::Topic};
@@ -79,6 +79,8 @@ pub(crate) struct Search {
     before: Option<TimestampAndOffset>,
     /// Whether the batches being scanned are one block of the remote log.
     is_remote: bool,
+    /// The whole range of a search for the greatest timestamp, if its result may be kept.
+    intact_range: Option<IntactRange>,
 }
 
 /// The limit on results while a new leader's high watermark is below the start of its epoch
@@ -117,9 +119,26 @@ struct SearchReply {
     searches: Vec<Search>,
 }
 
-/// Runs searches, and stores each result at the search's index in `results`. Dropping the future
-/// cancels the unfinished ones.
+/// Runs searches, and stores each result at the search's index in `results`. The indexes must
+/// ascend. Dropping the future cancels the unfinished searches.
 pub(crate) async fn run_searches(
+    mut queue: VecDeque<(usize, Search)>,
+    walker: &RecordWalker,
+    results: &mut [SearchResult],
+) {
+    if queue.len() <= ROUND_SEARCHES_MAX {
+        return run_rounds(queue, walker, results).await;
+    }
+    // With two rounds in flight, two processors share the work, and waits for the disk overlap.
+    let mut later = queue.split_off(queue.len() / 2);
+    let first_index = later[0].0;
+    later.iter_mut().for_each(|(index, _)| *index -= first_index);
+    let (results, later_results) = results.split_at_mut(first_index);
+    join(run_rounds(queue, walker, results), run_rounds(later, walker, later_results)).await;
+}
+
+/// Runs searches one round at a time.
+async fn run_rounds(
     mut queue: VecDeque<(usize, Search)>,
     walker: &RecordWalker,
     results: &mut [SearchResult],
@@ -148,8 +167,10 @@ pub(crate) async fn run_searches(
                 _ if search.is_overtaken() => queue.push_front((index, search)),
                 Ok(SearchStep::Continue(next)) => queue.push_front((index, next)),
                 Ok(SearchStep::Found(found)) => {
-                    results[index] =
-                        search.new_leader_bound.map_or(Ok(found), |it| it.check(found));
+                    if let Some(range) = search.intact_range {
+                        search.partition.greatest_timestamp.set(range, found);
+                    }
+                    results[index] = search.check_bound(found);
                 }
                 Err(code) => results[index] = Err(code),
             }
@@ -193,6 +214,10 @@ impl Search {
         offsets: Range<Offset>,
         new_leader_bound: Option<NewLeaderBound>,
     ) -> Search {
+        let intact_range = match target {
+            SearchTarget::MaxTimestamp => partition.log().intact_range(offsets.clone()),
+            SearchTarget::AtOrAfter(_) => None,
+        };
         Search {
             partition: Arc::clone(partition),
             target,
@@ -202,7 +227,14 @@ impl Search {
             batch_bytes_max: topic.settings.max_message_bytes as usize,
             before: None,
             is_remote: false,
+            intact_range,
         }
+    }
+
+    /// Returns the result if the partition knows it without a search.
+    pub(crate) fn known_result(&self) -> Option<SearchResult> {
+        let record = self.partition.greatest_timestamp.get(self.intact_range.as_ref()?)?;
+        Some(self.check_bound(record))
     }
 
     /// Runs the search to completion. Dropping the future cancels it.
@@ -210,6 +242,10 @@ impl Search {
         let mut results = [Err(ErrorCode::RequestTimedOut)];
         run_searches(VecDeque::from([(0, self)]), walker, &mut results).await;
         results[0]
+    }
+
+    fn check_bound(&self, found: TimestampAndOffset) -> SearchResult {
+        self.new_leader_bound.map_or(Ok(found), |bound| bound.check(found))
     }
 
     /// Returns whether local retention has deleted records while the local log was searched.

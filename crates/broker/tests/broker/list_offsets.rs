@@ -119,6 +119,20 @@ fn the_max_timestamp_may_be_in_the_remaining_part_of_a_batch() {
 }
 
 #[test]
+fn the_max_timestamp_follows_appends_and_is_the_same_when_requested_again() {
+    let test = BrokerTest::new();
+    test.create_topic("topic", 1, &[]);
+    for (after_ms, offset, greatest_ms) in [(10, 0, 10), (30, 1, 30), (20, 1, 30), (40, 3, 40)] {
+        let mut builder = BatchBuilder::new(NOW_MS);
+        builder.push(NOW_MS + after_ms, None, None);
+        assert_eq!(produce(&test, "topic", builder.build()).0, 0);
+        for _ in 0..2 {
+            assert_eq!(offset_of(&test, 7, -3), (0, offset, NOW_MS + greatest_ms), "{after_ms}");
+        }
+    }
+}
+
+#[test]
 fn each_special_timestamp_needs_its_api_version() {
     let test = BrokerTest::new();
     test.create_topic("topic", 1, &[]);
@@ -168,12 +182,14 @@ fn a_batch_over_the_decompression_limit_resolves_to_its_base_offset() {
 
 #[test]
 fn immediate_and_searched_results_keep_the_request_order() {
+    // More searches than one round takes.
+    const PARTITIONS: i32 = 700;
     let test = BrokerTest::new();
-    test.create_topic("topic", 4, &[]);
-    let records: Vec<_> = (0..4).map(|index| (index, batch(&["a", "b"]))).collect();
+    test.create_topic("topic", PARTITIONS, &[]);
+    let records: Vec<_> = (0..PARTITIONS).map(|index| (index, batch(&["a", "b"]))).collect();
     test.call(9, &produce_request("topic", -1, &records));
-    let timestamps = [NOW_MS, -1, NOW_MS + 1, -3];
-    let wanted = (0..).zip(timestamps).map(|(index, timestamp)| {
+    let timestamps = [NOW_MS, -1, NOW_MS + 1, -3].into_iter().cycle();
+    let wanted = (0..PARTITIONS).zip(timestamps).map(|(index, timestamp)| {
         ListOffsetsPartition::default().with_partition_index(index).with_timestamp(timestamp)
     });
     let topic = ListOffsetsTopic::default().with_name(TopicName(text("topic")));
@@ -182,7 +198,7 @@ fn immediate_and_searched_results_keep_the_request_order() {
     let response = test.call(7, &request.with_topics(vec![topic]));
     let partitions = &response.topics[0].partitions;
     let actual: Vec<_> = partitions.iter().map(|p| (p.partition_index, p.offset)).collect();
-    assert_eq!(actual, [(0, 0), (1, 2), (2, -1), (3, 0)]);
+    assert_eq!(actual, Vec::from_iter((0..PARTITIONS).zip([0, 2, -1, 0].into_iter().cycle())));
 }
 
 /// Returns the error code, leader epoch and end offset that OffsetForLeaderEpoch gives for an

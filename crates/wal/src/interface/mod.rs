@@ -3,6 +3,7 @@
 pub(crate) mod copy_room;
 pub(crate) mod early_assignment;
 pub(crate) mod header_scan;
+pub(crate) mod intact_range;
 pub mod partition_log;
 pub(crate) mod recovery;
 pub(crate) mod segment_repair;

@@ -106,3 +106,34 @@ fn a_job_ends_once_its_batches_fill_the_memory_of_its_caller() {
     let searches = [(AtOrAfter(1), 0..2), (AtOrAfter(2), 0..2)];
     assert_eq!(run(&mut node, &log, &searches, 1), [Some(0)]);
 }
+
+#[test]
+fn an_intact_range_notices_each_change_that_may_affect_a_record() {
+    type Change = fn(&mut Node, &Log);
+    let rewrite: Change = |node, log| {
+        log.truncate(EPOCH, Offset(2)).unwrap();
+        let entry = with_records(Offset(2), 1, vec![9; 100]);
+        let mut reservation = node.wal.try_reserve(entry.memory_bytes()).unwrap().unwrap();
+        log.append(EPOCH, [entry], &mut reservation).unwrap();
+        assert!(log.intact_range(Offset(0)..Offset(3)).is_none(), "the record isn't durable");
+        node.write().unwrap();
+    };
+    let cases: [(&str, Change, bool); 7] = [
+        ("nothing", |_, _| {}, true),
+        ("compaction before it", |_, log| log.inner.state().expect_holes(Offset(1)), true),
+        ("compaction", |_, log| log.inner.state().expect_holes(Offset(2)), false),
+        ("truncation", rewrite, false),
+        ("deletion", |_, log| log.advance_log_start(Offset(1), Box::new(|| {})), false),
+        ("damage", |_, log| log.inner.state().damaged.push(Offset(0)..Offset(1)), false),
+        ("repair", |_, log| log.inner.state().repair_count += 1, false),
+    ];
+    for (name, change, expected) in cases {
+        let fs: Arc<dyn FileSystem> = Arc::new(MemFileSystem::new());
+        let (mut node, log) = log_with(&fs, &[1, 3, 2], 3);
+        let earlier = log.intact_range(Offset(0)..Offset(3)).unwrap();
+        change(&mut node, &log);
+        let range = log.intact_range(Offset(0)..Offset(3));
+        let has_record = range.is_some_and(|range| range.still_has(&earlier, Offset(1)));
+        assert_eq!(has_record, expected, "{name}");
+    }
+}

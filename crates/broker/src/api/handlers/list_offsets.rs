@@ -1,8 +1,8 @@
 //! Handles ListOffsets, which finds the offset for a timestamp or for a special value such as
 //! earliest or latest.
 //!
-//! Searches start only when the response is next on its connection, and run one round at a time.
-//! So a connection gives the reader and record walker threads one short job at most.
+//! Searches start only when the response is next on its connection, and run in rounds. So a
+//! connection gives the reader and record walker threads two short jobs at most.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -201,13 +201,11 @@ fn start_lookup(
         OffsetSpec::Record(sought) => {
             // The record may lie above a high watermark that is about to rise.
             let upper = if bound.is_some() { view.log_end_offset } else { upper };
-            Lookup::Search(Search::new(
-                topic,
-                partition,
-                sought,
-                view.log_start_offset..upper,
-                bound,
-            ))
+            let search = Search::new(topic, partition, sought, view.log_start_offset..upper, bound);
+            match search.known_result() {
+                Some(result) => Lookup::Done(result?),
+                None => Lookup::Search(search),
+            }
         }
     })
 }
