@@ -19,7 +19,7 @@ use tidelog_wal::ReadError;
 
 use crate::{
     api::{broker::Broker, request_context::RequestContext, routing::replica_selector},
-    partition::{error_codes, replica_manager::Topics},
+    partition::{error_codes, replica_manager::Topic},
 };
 
 pub(crate) fn handle(
@@ -43,10 +43,12 @@ pub(crate) fn handle(
                 broker.require(&context, AclOperation::Describe, Resource::topic(&topic.topic))
             }
         };
+        let found =
+            allowed.and_then(|()| topics.named(&topic.topic).map_err(|error| error.error_code()));
         let mut partitions = Vec::with_capacity(topic.partitions.len());
         for wanted in &topic.partitions {
             let entry = EpochEndOffset::default().with_partition(wanted.partition);
-            let end = allowed.and_then(|()| epoch_end(broker, &topics, &topic.topic, wanted));
+            let end = found.and_then(|found| epoch_end(broker, found, wanted));
             partitions.push(match end {
                 Ok(end) => {
                     entry.with_leader_epoch(end.leader_epoch.0).with_end_offset(end.end_offset.0)
@@ -63,11 +65,9 @@ pub(crate) fn handle(
 
 fn epoch_end(
     broker: &Broker,
-    topics: &Topics,
-    topic: &str,
+    topic: &Topic,
     wanted: &OffsetForLeaderPartition,
 ) -> Result<EpochEnd, ErrorCode> {
-    let topic = topics.named(topic).map_err(|error| error.error_code())?;
     let partition =
         replica_selector::readable(topic, wanted.partition).map_err(|error| error.error_code())?;
     let client_epoch = LeaderEpoch(wanted.current_leader_epoch);

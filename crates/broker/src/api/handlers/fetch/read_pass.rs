@@ -12,6 +12,7 @@ use std::{
     task::{Context, Poll, ready},
 };
 
+use futures_util::future::{MaybeDone, maybe_done};
 use tidelog_net::{ReplyBudget, ReplyReservation, SMALL_REPLY_BYTES_MAX, Transport};
 use tidelog_protocol::{
     RecordChunks,
@@ -80,7 +81,7 @@ struct PendingDiskRead {
     max_bytes: usize,
     /// Whether the space left in the response is less than the client's limit for the partition.
     is_limited: bool,
-    receiver: oneshot::Receiver<Result<SendableBatches, ReadError>>,
+    receiver: MaybeDone<oneshot::Receiver<Result<SendableBatches, ReadError>>>,
 }
 
 /// The immediate result of reading one partition.
@@ -145,10 +146,15 @@ impl Fetch {
 
     /// Adds the results of all queued reads to the response, in order.
     fn finish_queued(&self, round: &mut ReadRound, context: &mut Context<'_>) -> Poll<()> {
+        // Reads end roughly in order. Waiting for the last one first saves a wake-up for each.
+        if let Some(last) = round.queued.iter_mut().rev().find_map(PartitionRead::as_cold) {
+            ready!(Pin::new(&mut last.receiver).poll(context));
+        }
         while let Some(read) = round.queued.front_mut() {
             let (target, max_bytes) = (&self.targets[round.responses.len()], read.max_bytes());
             if let PartitionRead::Cold(cold) = read {
-                let outcome = ready!(Pin::new(&mut cold.receiver).poll(context));
+                ready!(Pin::new(&mut cold.receiver).poll(context));
+                let outcome = Pin::new(&mut cold.receiver).take_output().and_then(Result::ok);
                 let outcome = outcome.unwrap_or(Err(ReadError::Closed));
                 let is_empty = |it: &SendableBatches| it.next_offset == target.request.fetch_offset;
                 round.is_full |= cold.is_limited && outcome.as_ref().is_ok_and(is_empty);
@@ -587,6 +593,13 @@ impl PartitionRead {
         }
     }
 
+    fn as_cold(&mut self) -> Option<&mut PendingDiskRead> {
+        match self {
+            PartitionRead::Cold(cold) => Some(cold),
+            PartitionRead::Ready(..) | PartitionRead::Deferred => None,
+        }
+    }
+
     fn failed(request: &FetchPartition, code: ErrorCode) -> PartitionRead {
         let response = FetchPartitionResponse::failed(request.partition, code);
         PartitionRead::Ready(response, None)
@@ -646,6 +659,7 @@ fn diverging(
 fn start_disk_read(read: LogRead<'_>, cold: ColdRead) -> PartitionRead {
     let LogRead { partition, view, request, range, is_limited, .. } = read;
     let (sender, receiver) = oneshot::channel();
+    let receiver = maybe_done(receiver);
     let pending =
         PendingDiskRead { view: *view, range, max_bytes: cold.max_bytes(), is_limited, receiver };
     match partition.log().send_cold(cold, Box::new(ColdReadReply(sender))) {
