@@ -1,7 +1,7 @@
 //! Decides requests by the rules of Kafka's `StandardAuthorizer`. The ACLs of a client's groups
 //! count as its own.
 
-use std::{collections::BTreeSet, iter, net::IpAddr, sync::Arc};
+use std::{cell::OnceCell, collections::BTreeSet, iter, net::IpAddr, sync::Arc};
 
 use tidelog_types::{
     Groups, Principal,
@@ -27,7 +27,7 @@ pub struct AuthorizerConfig {
 }
 
 /// The principal, its groups and the host that a request comes from.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct Requester<'a> {
     principal: &'a Principal,
     /// The principal whose ACLs are the requester's own.
@@ -35,7 +35,8 @@ pub struct Requester<'a> {
     groups: &'a [Principal],
     has_unknown_groups: bool,
     address: IpAddr,
-    host: AclHost,
+    /// Formatting the address takes longer than a decision, and few ACLs name a host.
+    host: OnceCell<AclHost>,
 }
 
 impl<'a> Requester<'a> {
@@ -44,7 +45,7 @@ impl<'a> Requester<'a> {
     pub fn new(principal: &'a Principal, groups: &'a Groups, address: IpAddr) -> Requester<'a> {
         let has_unknown_groups = groups.is_unknown();
         let groups = groups.principals();
-        let host = AclHost::new(address);
+        let host = OnceCell::new();
         Requester { principal, own: principal.as_str(), groups, has_unknown_groups, address, host }
     }
 
@@ -60,7 +61,9 @@ impl<'a> Requester<'a> {
             principals.map(|principal| equal_range(acls, principal, |acl| acl.principal.as_str()));
         let by_principal = by_principal.chain(of_groups(acls, self.groups));
         let certain = by_principal.filter(|acls| !acls.is_empty()).flat_map(move |acls| {
-            let hosts = [self.host.as_str(), WILDCARD].into_iter();
+            // Every address sorts after the wildcard.
+            let names_hosts = acls.last().is_some_and(|acl| acl.host != WILDCARD);
+            let hosts = names_hosts.then(|| self.host()).into_iter().chain([WILDCARD]);
             let networks = if has_networks { acls } else { &[] };
             let exact = hosts.flat_map(|host| equal_range(acls, host, |acl| &acl.host));
             exact.chain(networks.iter().filter(|acl| self.is_in(&acl.host)))
@@ -71,7 +74,11 @@ impl<'a> Requester<'a> {
     }
 
     fn is_at(&self, host: &str) -> bool {
-        host == WILDCARD || host == self.host.as_str() || self.is_in(host)
+        host == WILDCARD || host == self.host() || self.is_in(host)
+    }
+
+    fn host(&self) -> &str {
+        self.host.get_or_init(|| AclHost::new(self.address)).as_str()
     }
 
     fn is_in(&self, network: &str) -> bool {
@@ -161,11 +168,11 @@ impl AclsImage {
     /// Removes the requester's groups until all nodes apply them, so that all decide alike.
     fn effective<'a>(&self, requester: &Requester<'a>) -> Requester<'a> {
         if self.applies_groups {
-            return *requester;
+            return requester.clone();
         }
         // `tidelog acl why` may ask about a group itself.
         let own = if requester.principal.is_group() { WILDCARD_PRINCIPAL } else { requester.own };
-        Requester { own, groups: &[], has_unknown_groups: false, ..*requester }
+        Requester { own, groups: &[], has_unknown_groups: false, ..requester.clone() }
     }
 
     /// Returns the ACLs of each pattern that matches `resource`, the most specific first.
