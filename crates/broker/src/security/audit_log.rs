@@ -16,6 +16,8 @@ use super::recent_events::RecentEvents;
 
 /// The maximum length of a value before escaping. The rest is replaced with `...`.
 const VALUE_BYTES_MAX: usize = 4096;
+/// The size of most lines.
+const LINE_BYTES: usize = 320;
 /// How often a principal's trims of one partition appear among the changes.
 const TRIM_INTERVAL: Duration = Duration::from_hours(24);
 /// What separates the partition from the offset in the description of a trim.
@@ -143,7 +145,9 @@ impl AuditLog {
         let Some(output) = &self.output else { return };
         let now = UNIX_EPOCH + Duration::from_millis(self.clock.wall_ms().try_into().unwrap_or(0));
         let (time, address) = (humantime::format_rfc3339_millis(now), address.to_canonical());
-        let mut line = format!(r#"{{"time":"{time}","event":"{event}","address":"{address}""#);
+        let mut line = String::with_capacity(LINE_BYTES);
+        write!(line, r#"{{"time":"{time}","event":"{event}","address":"{address}""#)
+            .expect("writing to a String must not fail");
         let groups = self.describe_groups(groups);
         let groups = groups.as_deref().map(|text| ("groups", text));
         for (key, value) in fields.iter().chain(&groups) {
@@ -169,7 +173,10 @@ impl AuditLog {
 fn push_json_string(line: &mut String, text: &str) {
     let kept = &text[..text.floor_char_boundary(VALUE_BYTES_MAX)];
     line.push('"');
-    for unit in kept.encode_utf16() {
+    let needs_escape = |byte| matches!(byte, b'"' | b'\\' | ..b' ' | 0x7f..);
+    let (plain, rest) = kept.split_at(kept.bytes().position(needs_escape).unwrap_or(kept.len()));
+    line.push_str(plain);
+    for unit in rest.encode_utf16() {
         match u8::try_from(unit).map(char::from) {
             Ok(letter @ ('"' | '\\')) => line.extend(['\\', letter]),
             Ok(letter @ ' '..='~') => line.push(letter),
