@@ -7,6 +7,7 @@ mod group_entry;
 mod mirrored_offsets;
 mod modern_groups;
 pub(crate) mod new_topics;
+mod plan_replay;
 pub mod positions;
 mod provisional_members;
 mod rebalance_cause;
@@ -360,32 +361,6 @@ impl GroupShard {
             Event::Volatile(Volatile(ShardChange::Swept { up_to, next })) => {
                 self.sweep = Some((*next, up_to.clone()));
             }
-        }
-    }
-
-    /// Applies a plan's events in order. Consecutive offsets share the update of their group.
-    pub fn replay_all(&mut self, events: &[Event]) {
-        let continues = |a: &Event, b: &Event| {
-            committing_group(a).is_some_and(|group_id| Some(group_id) == committing_group(b))
-        };
-        for run in events.chunk_by(continues) {
-            let Some((group_id, _)) = committing_group(&run[0]) else {
-                self.replay(&run[0]);
-                continue;
-            };
-            self.with_group(group_id, |entry| {
-                for event in run {
-                    if let Event::Record(GroupRecord::OffsetCommit {
-                        topic,
-                        partition,
-                        value,
-                        ..
-                    }) = event
-                    {
-                        entry.offsets.replay(topic, *partition, value.as_ref());
-                    }
-                }
-            });
         }
     }
 
@@ -757,17 +732,6 @@ impl Planned {
         self.replies.extend(other.replies);
         self.rebalances.extend(other.rebalances);
         self.growth.bytes += other.growth.bytes;
-    }
-}
-
-/// Returns the group of an offset's record, and whether the record is a tombstone. Tombstones may
-/// remove the group, so a later commit must not share their update.
-fn committing_group(event: &Event) -> Option<(&Arc<str>, bool)> {
-    match event {
-        Event::Record(GroupRecord::OffsetCommit { group_id, value, .. }) => {
-            Some((group_id, value.is_none()))
-        }
-        _ => None,
     }
 }
 

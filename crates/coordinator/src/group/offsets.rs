@@ -1,6 +1,7 @@
 //! A group's offsets, and the OffsetCommit, OffsetFetch and OffsetDelete APIs.
 
 use std::collections::BTreeMap;
+use std::iter;
 use std::sync::Arc;
 
 use tidelog_types::mirror::OffsetOrigin;
@@ -13,7 +14,7 @@ use super::{Group, GroupState};
 use crate::memory_estimate::{OFFSET_BYTES, RESET_MARK_BYTES, TOPIC_BYTES};
 use crate::record::{GroupRecord, OffsetCommitValue, OffsetNotes, ResetMark, STRING_BYTES_MAX};
 use crate::request::{
-    CommitOffsets, DeleteOffsets, FetchOffsets, FetchedOffset, Now, OffsetToCommit,
+    CommitOffsets, DeleteOffsets, FetchOffsets, FetchedOffset, Now, OffsetToCommit, is_same_topic,
 };
 use crate::settings::GroupSettings;
 
@@ -121,8 +122,7 @@ impl PartialEq for Offsets {
 }
 
 impl Offsets {
-    /// Applies an offset commit record outside a transaction, or a tombstone. A tombstone deletes
-    /// pending offsets too, as compaction will.
+    /// Applies an offset commit record outside a transaction, or a tombstone.
     pub(crate) fn replay(
         &mut self,
         topic: &Arc<str>,
@@ -130,10 +130,40 @@ impl Offsets {
         value: Option<&OffsetCommitValue>,
     ) {
         match value {
-            Some(_) => self.pending.supersede(topic, partition),
-            None => self.pending.delete(topic, partition),
+            Some(value) => self.replay_commits(topic, iter::once((partition, value))),
+            None => self.replay_tombstones(topic, iter::once(partition)),
         }
-        self.set_committed(topic, partition, value);
+    }
+
+    /// Applies one or more offset commit records of a topic outside a transaction.
+    pub(crate) fn replay_commits<'a>(
+        &mut self,
+        topic: &Arc<str>,
+        commits: impl Iterator<Item = (i32, &'a OffsetCommitValue)> + Clone,
+    ) {
+        if !self.pending.is_empty() {
+            commits.clone().for_each(|(partition, _)| self.pending.supersede(topic, partition));
+        }
+        self.set_committed(topic, commits);
+    }
+
+    /// Applies tombstones of a topic. They delete pending offsets too, as compaction will.
+    pub(crate) fn replay_tombstones(
+        &mut self,
+        topic: &Arc<str>,
+        partitions: impl Iterator<Item = i32> + Clone,
+    ) {
+        if !self.pending.is_empty() {
+            partitions.clone().for_each(|partition| self.pending.delete(topic, partition));
+        }
+        let Some(offsets) = self.committed.get_mut(topic) else { return };
+        for partition in partitions {
+            self.memory_bytes -= offsets.remove(partition).as_ref().map_or(0, offset_bytes);
+        }
+        if offsets.partitions.is_empty() {
+            self.committed.remove(topic);
+            self.memory_bytes -= TOPIC_BYTES + topic.len();
+        }
     }
 
     /// Commits or drops a producer's pending offset for one partition.
@@ -148,27 +178,23 @@ impl Offsets {
             TransactionResult::Abort => self.pending.abort(producer_id, topic, partition),
             TransactionResult::Commit => {
                 if let Some(value) = self.pending.commit(producer_id, topic, partition) {
-                    self.set_committed(topic, partition, Some(&value));
+                    self.set_committed(topic, iter::once((partition, &value)));
                 }
             }
         }
     }
 
-    fn set_committed(
+    fn set_committed<'a>(
         &mut self,
         topic: &Arc<str>,
-        partition: i32,
-        value: Option<&OffsetCommitValue>,
+        commits: impl Iterator<Item = (i32, &'a OffsetCommitValue)>,
     ) {
-        if let Some(value) = value {
-            let partitions = match self.committed.get_mut(topic) {
-                Some(partitions) => partitions,
-                None => {
-                    self.memory_bytes += TOPIC_BYTES + topic.len();
-                    self.committed.entry(topic.clone()).or_default()
-                }
-            };
-            let before = partitions.insert(partition, value.clone());
+        let offsets = self.committed.entry(Arc::clone(topic)).or_insert_with(|| {
+            self.memory_bytes += TOPIC_BYTES + topic.len();
+            TopicOffsets::default()
+        });
+        for (partition, value) in commits {
+            let before = offsets.insert(partition, value.clone());
             self.last_commit_ms = self.last_commit_ms.max(value.commit_timestamp_ms);
             self.was_reset |= value.notes.as_ref().is_some_and(|notes| notes.reset.is_some());
             // The coordinator itself rewrites an offset to change its notes.
@@ -177,14 +203,8 @@ impl Offsets {
             });
             self.memory_bytes += offset_bytes(value);
             self.memory_bytes -= before.as_ref().map_or(0, offset_bytes);
-        } else if let Some(offsets) = self.committed.get_mut(topic) {
-            let before = offsets.remove(partition);
-            self.memory_bytes -= before.as_ref().map_or(0, offset_bytes);
-            if offsets.partitions.is_empty() {
-                self.committed.remove(topic);
-                self.memory_bytes -= TOPIC_BYTES + topic.len();
-            }
         }
+        assert!(!offsets.partitions.is_empty(), "topic {topic:?} was added without an offset");
     }
 
     /// Returns the estimated memory used by the offsets.
@@ -391,6 +411,20 @@ pub(crate) fn fetch(
 ) -> FetchedOffset {
     let value = offsets.and_then(|offsets| offsets.get(topic, partition));
     fetch_value(offsets, request, topic, partition, value)
+}
+
+/// As [`fetch`], for each partition that the request names.
+pub(crate) fn fetch_named(offsets: Option<&Offsets>, request: &FetchOffsets) -> Vec<FetchedOffset> {
+    let named = request.partitions.as_deref().unwrap_or_default();
+    let mut fetched = Vec::with_capacity(named.len());
+    for of_topic in named.chunk_by(|a, b| is_same_topic(&a.0, &b.0)) {
+        let committed = offsets.and_then(|offsets| offsets.committed.get(&of_topic[0].0));
+        fetched.extend(of_topic.iter().map(|(topic, partition)| {
+            let value = committed.and_then(|committed| committed.partitions.get(partition));
+            fetch_value(offsets, request, topic, *partition, value)
+        }));
+    }
+    fetched
 }
 
 /// Returns all committed offsets of a group, ordered by topic and partition.

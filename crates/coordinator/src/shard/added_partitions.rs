@@ -30,16 +30,15 @@ impl GroupShard {
         request: &FetchOffsets,
     ) -> Result<Vec<FetchedOffset>, ErrorCode> {
         let entry = self.groups.get(request.group_id.as_str());
-        let fetch =
-            |topic, index| offsets::fetch(entry.map(|it| &it.offsets), request, topic, index);
-        let named = request.partitions.as_deref().unwrap_or_default();
-        let mut fetched = Vec::from_iter(named.iter().map(|(topic, index)| fetch(topic, *index)));
+        let mut fetched = offsets::fetch_named(entry.map(|it| &it.offsets), request);
         if let Some(entry) = entry {
             entry.check_fetch(request)?;
             if request.partitions.is_none() {
                 fetched = offsets::fetch_all(&entry.offsets, request);
                 let added = entry.added_partitions(&request.group_id, &*self.metadata);
-                add_in_order(&mut fetched, added.map(|(topic, index)| fetch(topic, index)));
+                let fetch =
+                    |(topic, index)| offsets::fetch(Some(&entry.offsets), request, topic, index);
+                add_in_order(&mut fetched, added.map(fetch));
             }
         }
         let rule = self.metadata.group_config(&request.group_id).consumer_read_from_start;
