@@ -145,7 +145,7 @@ impl<'a> Checker<'a> {
     fn retry(&mut self, observed: Observation) {
         self.first_unread.get(&(observed.position.id, observed.position.offset));
         if !observed.is_periodic() {
-            self.shared.insert([observed]);
+            self.shared.requeue(observed);
         }
     }
 

@@ -12,7 +12,7 @@ mod forecast;
 pub(crate) mod histories;
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{BTreeMap, HashMap, HashSet},
     mem,
     sync::{Arc, Mutex},
     time::Duration,
@@ -24,7 +24,7 @@ use tidelog_coordinator::{
     shard::positions::{Activity, GroupPosition, NO_COMMIT},
 };
 use tidelog_types::{
-    LeaderEpoch, Offset, TopicIdPartition,
+    LeaderEpoch, Offset, TopicId, TopicIdPartition,
     recorded_loss::{LossChange, LossKey},
 };
 use tokio::sync::Notify;
@@ -47,6 +47,8 @@ const RESETS_MAX: usize = 1_000;
 
 /// A group id and a partition.
 type GroupPartition = (Arc<str>, TopicIdPartition);
+/// The queued changes of a group's positions in one topic, by partition, oldest first.
+type TopicChanges = BTreeMap<i32, Vec<Observation>>;
 /// A group's subject in the list of losses, and the topic of its reset, or `None` for its deletion.
 type GroupReset = (String, Option<String>);
 
@@ -56,7 +58,7 @@ pub(crate) struct UnreadCheck {
     wake: Notify,
     next_input: Mutex<CheckInput>,
     /// The positions that plans have changed, until a check has judged them.
-    changes: Mutex<HashMap<GroupPartition, Vec<Observation>>>,
+    changes: Mutex<HashMap<(Arc<str>, TopicId), TopicChanges>>,
     resets: Mutex<Vec<GroupReset>>,
     /// The log start offsets that the leaders have last reported.
     log_starts: Mutex<HashMap<TopicIdPartition, Offset>>,
@@ -163,7 +165,8 @@ impl UnreadCheck {
         let observe = |position| self.observe(position, Source::Slice);
         let mut input = lock(&self.next_input);
         input.resets = mem::take(&mut *lock(&self.resets));
-        input.observations.extend(mem::take(&mut *lock(&self.changes)).into_values().flatten());
+        let changes = mem::take(&mut *lock(&self.changes)).into_values();
+        input.observations.extend(changes.flat_map(TopicChanges::into_values).flatten());
         input.observations.extend(self.named_positions(groups, shards).into_iter().map(observe));
         input.observations.extend(slice.into_iter().map(observe).filter(|it| !it.is_named));
         (input.has_slice, input.ends_pass) = (true, ends_pass);
@@ -173,8 +176,8 @@ impl UnreadCheck {
     /// Queues the positions that a plan changes.
     pub(super) fn on_changes(&self, positions: &[GroupPosition]) {
         let log_starts = self.last_log_starts(positions.iter().map(|position| position.id));
+        let mut log_starts = log_starts.into_iter();
         let time = self.node.clock.elapsed();
-        let mut observations = Vec::with_capacity(positions.len());
         let mut urgent = Vec::new();
         let is_same = |a: &GroupPosition, b: &GroupPosition| {
             a.id.topic_id == b.id.topic_id && a.group_id == b.group_id
@@ -182,17 +185,17 @@ impl UnreadCheck {
         for of_topic in positions.chunk_by(is_same) {
             let GroupPosition { group_id, id, .. } = &of_topic[0];
             let is_named = self.node.replicas.is_held_for(id.topic_id, group_id);
-            for position in of_topic {
-                let source = Source::Plan { log_start: log_starts[observations.len()] };
-                let observed = Observation { position: position.clone(), is_named, time, source };
-                if is_named && self.may_be_invalid(position) {
-                    urgent.push(observed.key());
-                }
-                observations.push(observed);
+            if is_named {
+                urgent.extend(of_topic.iter().filter(|position| self.may_be_invalid(position)));
+            }
+            let mut changes = lock(&self.changes);
+            let queues = changes.entry((Arc::clone(group_id), id.topic_id)).or_default();
+            for (position, log_start) in of_topic.iter().zip(&mut log_starts) {
+                let source = Source::Plan { log_start };
+                enqueue(queues, Observation { position: position.clone(), is_named, time, source });
             }
         }
-        self.insert(observations);
-        urgent.iter().for_each(|key| self.check_now(key));
+        urgent.into_iter().for_each(|position| self.check_now(position));
     }
 
     /// Returns the position of each of this node's named groups in every partition held for it.
@@ -237,10 +240,13 @@ impl UnreadCheck {
     }
 
     /// Starts a check of one position's queued changes.
-    fn check_now(&self, key: &GroupPartition) {
+    fn check_now(&self, GroupPosition { group_id, id, .. }: &GroupPosition) {
         let mut input = lock(&self.next_input);
         if input.observations.len() < URGENT_MAX {
-            input.observations.extend(lock(&self.changes).remove(key).unwrap_or_default());
+            if let Some(queues) = lock(&self.changes).get_mut(&(Arc::clone(group_id), id.topic_id))
+            {
+                input.observations.extend(queues.remove(&id.partition).unwrap_or_default());
+            }
             self.wake.notify_one();
         }
     }
@@ -260,24 +266,27 @@ impl UnreadCheck {
         Observation { position, is_named, time: self.node.clock.elapsed(), source }
     }
 
-    fn insert(&self, observations: impl IntoIterator<Item = Observation>) {
-        let mut all = lock(&self.changes);
-        for new in observations {
-            let changes = all.entry(new.key()).or_default();
-            // The offsets usually differ, and are the cheapest to compare.
-            changes.retain(|it| {
-                it.position.offset != new.position.offset
-                    || it.position != new.position
-                    || it.time > new.time
-            });
-            changes.reserve_exact(1);
-            changes.insert(changes.partition_point(|it| it.time <= new.time), new);
-            // The first stays, because only its commit may precede an unclean election.
-            if changes.len() > CHANGES_MAX {
-                let nearest = (1..changes.len()).min_by_key(|index| changes[*index].distance());
-                changes.remove(nearest.expect("the queue is not empty"));
-            }
-        }
+    /// Queues a change again that a check could not judge.
+    fn requeue(&self, observed: Observation) {
+        let key = (Arc::clone(&observed.position.group_id), observed.position.id.topic_id);
+        enqueue(lock(&self.changes).entry(key).or_default(), observed);
+    }
+}
+
+fn enqueue(queues: &mut TopicChanges, new: Observation) {
+    let changes = queues.entry(new.position.id.partition).or_default();
+    // The offsets usually differ, and are the cheapest to compare.
+    changes.retain(|it| {
+        it.position.offset != new.position.offset
+            || it.position != new.position
+            || it.time > new.time
+    });
+    changes.reserve_exact(1);
+    changes.insert(changes.partition_point(|it| it.time <= new.time), new);
+    // The first stays, because only its commit may precede an unclean election.
+    if changes.len() > CHANGES_MAX {
+        let nearest = (1..changes.len()).min_by_key(|index| changes[*index].distance());
+        changes.remove(nearest.expect("the queue is not empty"));
     }
 }
 
