@@ -22,6 +22,7 @@ pub mod frame;
 pub mod group_responses;
 pub mod header;
 pub mod leader_hint;
+pub mod modern_group_responses;
 pub mod newest_requests;
 pub mod newest_responses;
 mod primitive_types;

@@ -3,20 +3,20 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kafka_protocol::{
-    messages::{
-        ConsumerGroupDescribeRequest, GroupId, ShareGroupDescribeRequest, TopicName,
-        consumer_group_describe_response::{Assignment, DescribedGroup, Member, TopicPartitions},
-        share_group_describe_response as share,
-    },
-    protocol::StrBytes,
-};
+use kafka_protocol::messages::{ConsumerGroupDescribeRequest, GroupId, ShareGroupDescribeRequest};
 use tidelog_coordinator::{
     GroupRequest, GroupResponse,
     modern_request::{DescribedModernMember, GroupError, GroupKind, Partitions, by_topic},
 };
+use tidelog_metadata::MetadataImage;
 use tidelog_net::request_handler_trait::Handled;
-use tidelog_protocol::{RequestError, request, response::encode_each};
+use tidelog_protocol::{
+    RequestError,
+    modern_group_responses::{
+        AssignedTopic, ModernGroupDescription, ModernMemberDescription, describe_modern_groups,
+    },
+    request,
+};
 use tidelog_types::{
     ErrorCode,
     acl::{AclOperation, Resource},
@@ -24,10 +24,7 @@ use tidelog_types::{
 
 use crate::api::{
     broker::Broker,
-    handlers::{
-        group_api_helpers::{check_existing_group, text, unexpected},
-        metadata::uuid,
-    },
+    handlers::group_api_helpers::{check_existing_group, unexpected},
     request_context::{RequestContext, message},
     routing::group_shard_routing::{GroupReads, ShardResult},
 };
@@ -63,22 +60,23 @@ fn describe(
     let reads = describe_reads(broker, &context, ids, |id| GroupRequest::DescribeModern(kind, id))?;
     let owner = Arc::clone(broker);
     Ok(reads.send(broker, move |results| {
-        let groups = group_ids.into_iter().zip(results).map(|(id, result)| {
-            let operations = || owner.authorized_operations(&context, Resource::group(&id));
-            let group = match group(&owner, &context, kind, result) {
-                Ok(group) if with_operations => group.with_authorized_operations(operations()),
-                Ok(group) => group,
-                Err(error) => DescribedGroup::default()
-                    .with_error_code(context.error(&owner.metrics, error.code))
-                    .with_error_message(Some(message(error.message))),
+        let image = owner.image.load_full();
+        let groups = group_ids.iter().zip(&results).map(|(id, result)| {
+            let operations = || owner.authorized_operations(&context, Resource::group(id));
+            let group = match group(&owner, &context, &image, result) {
+                Ok(group) => ModernGroupDescription {
+                    authorized_operations: with_operations.then(operations),
+                    ..group
+                },
+                Err(error) => ModernGroupDescription {
+                    error_code: context.error(&owner.metrics, error.code),
+                    error_message: Some(message(error.message).to_string()),
+                    ..ModernGroupDescription::default()
+                },
             };
-            group.with_group_id(id)
+            ModernGroupDescription { group_id: id.as_str(), ..group }
         });
-        let encoded = match kind {
-            GroupKind::Consumer => encode_each(&context.header, groups, |group, _| group),
-            GroupKind::Share => encode_each(&context.header, groups, |it, _| to_share_group(it)),
-        };
-        context.finish_encoded(&owner.metrics, encoded)
+        Ok(context.finish(&owner.metrics, describe_modern_groups(&context.header, groups)))
     }))
 }
 
@@ -97,102 +95,69 @@ pub(super) fn describe_reads<'a>(
     Ok(GroupReads::of(broker, reads))
 }
 
-fn group(
+fn group<'a>(
     broker: &Broker,
     context: &RequestContext,
-    kind: GroupKind,
-    result: ShardResult,
-) -> Result<DescribedGroup, GroupError> {
-    let described = match result? {
-        GroupResponse::DescribeModern(described) => described?,
-        other => Err(unexpected(&other))?,
+    image: &'a MetadataImage,
+    result: &'a ShardResult,
+) -> Result<ModernGroupDescription<'a>, GroupError> {
+    let described = match result {
+        Ok(GroupResponse::DescribeModern(Ok(described))) => described,
+        Ok(GroupResponse::DescribeModern(Err(error))) => return Err(error.clone()),
+        Ok(other) => return Err(unexpected(other).into()),
+        Err(code) => return Err((*code).into()),
     };
     let mut members = Vec::with_capacity(described.members.len());
     for described in &described.members {
-        members.push(member(broker, context, kind, described)?);
+        members.push(member(broker, context, image, described)?);
     }
-    Ok(DescribedGroup::default()
-        .with_group_state(StrBytes::from_static_str(described.state))
-        .with_group_epoch(described.group_epoch)
-        .with_assignment_epoch(described.assignment_epoch)
-        .with_assignor_name(StrBytes::from_static_str(described.assignor))
-        .with_members(members))
+    Ok(ModernGroupDescription {
+        state: described.state,
+        group_epoch: described.group_epoch,
+        assignment_epoch: described.assignment_epoch,
+        assignor: described.assignor,
+        members,
+        ..ModernGroupDescription::default()
+    })
 }
 
-fn member(
+fn member<'a>(
     broker: &Broker,
     context: &RequestContext,
-    kind: GroupKind,
-    described: &DescribedModernMember,
-) -> Result<Member, ErrorCode> {
-    let (subscription, copy) =
-        (&described.subscription, |name: &Arc<str>| text(String::from(&**name)));
-    let owned = assignment(broker, context, &described.owned)?;
-    let target = match Arc::ptr_eq(&described.owned, &described.target) {
-        true if kind == GroupKind::Share => Assignment::default(), // its response has no target
-        true => owned.clone(),
-        false => assignment(broker, context, &described.target)?,
-    };
-    Ok(Member::default()
-        .with_member_id(copy(&described.member_id))
-        .with_instance_id(subscription.instance_id.as_ref().map(copy))
-        .with_rack_id(subscription.rack_id.as_ref().map(copy))
-        .with_member_epoch(described.member_epoch)
-        .with_client_id(copy(&subscription.client_id))
-        .with_client_host(copy(&subscription.client_host))
-        .with_subscribed_topic_names(subscription.topics.iter().map(copy).map(TopicName).collect())
-        .with_subscribed_topic_regex(Some(
-            subscription.pattern.as_ref().map(copy).unwrap_or_default(),
-        ))
-        .with_assignment(owned)
-        .with_target_assignment(target)
-        .with_member_type(subscription.classic.is_none().into()))
+    image: &'a MetadataImage,
+    described: &'a DescribedModernMember,
+) -> Result<ModernMemberDescription<'a>, ErrorCode> {
+    let DescribedModernMember { member_id, member_epoch, subscription, owned, target } = described;
+    Ok(ModernMemberDescription {
+        member_id,
+        instance_id: subscription.instance_id.as_deref(),
+        rack_id: subscription.rack_id.as_deref(),
+        member_epoch: *member_epoch,
+        client_id: &subscription.client_id,
+        client_host: &subscription.client_host,
+        topics: &subscription.topics,
+        pattern: subscription.pattern.as_deref().unwrap_or_default(),
+        assignment: assignment(broker, context, image, owned)?,
+        target: match Arc::ptr_eq(owned, target) {
+            true => None,
+            false => Some(assignment(broker, context, image, target)?),
+        },
+        is_classic: subscription.classic.is_some(),
+    })
 }
 
 /// Names the topics. As in Kafka, one that the client may not describe hides the whole group.
-fn assignment(
+fn assignment<'a>(
     broker: &Broker,
     context: &RequestContext,
+    image: &'a MetadataImage,
     partitions: &Partitions,
-) -> Result<Assignment, ErrorCode> {
-    let (image, mut topics) = (broker.image.load(), Vec::new());
-    for (topic_id, indexes) in by_topic(partitions) {
+) -> Result<Vec<AssignedTopic<'a>>, ErrorCode> {
+    let mut topics = Vec::new();
+    for (topic_id, partitions) in by_topic(partitions) {
         let Some(topic) = image.topics().get_by_id(topic_id) else { continue };
         broker.require(context, AclOperation::Describe, Resource::topic(topic.name()))?;
-        let named =
-            TopicPartitions::default().with_topic_name(text(topic.name().to_owned()).into());
-        topics.push(named.with_topic_id(uuid(topic_id)).with_partitions(indexes));
+        topics.push(AssignedTopic { topic_id, name: topic.name(), partitions });
     }
-    Ok(Assignment::default().with_topic_partitions(topics))
-}
-
-/// Keeps the fields that a share group has too.
-fn to_share_group(group: DescribedGroup) -> share::DescribedGroup {
-    let topic = |topic: TopicPartitions| {
-        share::TopicPartitions::default()
-            .with_topic_id(topic.topic_id)
-            .with_topic_name(topic.topic_name)
-            .with_partitions(topic.partitions)
-    };
-    let member = |member: Member| {
-        let topics = member.assignment.topic_partitions.into_iter().map(topic).collect();
-        share::Member::default()
-            .with_member_id(member.member_id)
-            .with_rack_id(member.rack_id)
-            .with_member_epoch(member.member_epoch)
-            .with_client_id(member.client_id)
-            .with_client_host(member.client_host)
-            .with_subscribed_topic_names(member.subscribed_topic_names)
-            .with_assignment(share::Assignment::default().with_topic_partitions(topics))
-    };
-    share::DescribedGroup::default()
-        .with_error_code(group.error_code)
-        .with_error_message(group.error_message)
-        .with_group_id(group.group_id)
-        .with_group_state(group.group_state)
-        .with_group_epoch(group.group_epoch)
-        .with_assignment_epoch(group.assignment_epoch)
-        .with_assignor_name(group.assignor_name)
-        .with_members(group.members.into_iter().map(member).collect())
-        .with_authorized_operations(group.authorized_operations)
+    Ok(topics)
 }
