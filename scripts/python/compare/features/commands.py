@@ -198,14 +198,14 @@ def unique_items(site: Site) -> Trial:
 
 def union_values(site: Site) -> Trial:
     """One record for each branch."""
-    name, branches = registry.new_type_name(site), 4 * site.size
+    name, branches = registry.new_type_name(site), registry.part_count(site, registry.avro_union, 4)
     values = ({"@type": f"{name}_{number}", "id": number} for number in range(branches))
     return produce_values(site, registry.avro_union(name, branches), values)[1]
 
 
 def wide_values(family: registry.Family, site: Site) -> Trial:
     """Writes ten records with many fields, and reads them."""
-    fields = 5 * site.size
+    fields = registry.part_count(site, family, 5)
     value = {f"f{number}": number + 1 for number in range(fields)}
     topic, write = produce_values(site, family(registry.new_type_name(site), fields), [value] * 10)
     read = printing(tidelog(site, "consume", topic, "--from", "-10"), '"f', 10 * fields)

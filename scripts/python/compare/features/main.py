@@ -56,6 +56,7 @@ DISK_BYTES_PER_UNIT = 30 * 10**6
 # Both brokers get these. Members stay without heartbeats, and the clients may do everything.
 SETTINGS = [
     "group.initial.rebalance.delay.ms=0",
+    "group.share.max.size=1000",
     *(f"group.{kind}.{bound}session.timeout.ms={SESSION_MS}"
       for kind in ["consumer", "share"] for bound in ["", "max."]),
     "authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer",
@@ -66,6 +67,8 @@ ONE_KAFKA = [f"{log}.{setting}=1"
              for setting in ["replication.factor", "min.isr"]]
 # With the default of 50, thousands of connections wait for TCP to retransmit.
 BACKLOG = "socket.listen.backlog.size=4096"
+# Kafka writes all offsets of a commit in one batch. The default holds about 8,000.
+LARGE_COMMITS = f"message.max.bytes={4 << 20}"
 
 
 def main() -> None:
@@ -101,7 +104,7 @@ def start_sites(arguments: argparse.Namespace, home: Path, sizes: list[int],
 
     kafkas = []
     if any(row.peer and row.peer.is_on_kafka for row in arguments.rows):
-        kafka = start(kafka_cluster, *KEPT_KAFKA, *ONE_KAFKA, BACKLOG)
+        kafka = start(kafka_cluster, *KEPT_KAFKA, *ONE_KAFKA, BACKLOG, LARGE_COMMITS)
         kafkas.append(Addresses(kafka.address))
     sites = []
     for size in sizes:

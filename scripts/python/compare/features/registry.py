@@ -4,13 +4,15 @@ import json
 from collections.abc import Callable
 from functools import cache, partial
 
-from compare.features.rows import Row, Trial
+from compare.features.rows import FACTOR, Row, Trial
 from compare.features.site import Site
 from compare.features.web import WebClient
 from compare.features.wire import Message, expect
 
 # Gives a schema with a name and a number of parts. One with more parts can read one with fewer.
 Family = Callable[[str, int], Message]
+# A schema is one record in `_schemas`, whose batches may have 1 MiB.
+SCHEMA_BYTES_MAX = 950_000
 
 
 def schema_body(kind: str, schema: object) -> Message:
@@ -39,6 +41,13 @@ def json_object(name: str, fields: int) -> Message:
     return schema_body("JSON", {
         "title": name, "type": "object", "additionalProperties": False,
         "properties": {f"f{number}": {"type": "integer"} for number in range(fields)}})
+
+
+def part_count(site: Site, family: Family, parts_per_unit: int) -> int:
+    """If the larger size's schema would be too large, both sizes get the same share of parts."""
+    largest_size = FACTOR * site.arguments.size
+    largest = family(f"E{largest_size}x99999", parts_per_unit * largest_size)
+    return int(parts_per_unit * site.size * min(1, SCHEMA_BYTES_MAX / len(json.dumps(largest))))
 
 
 def register(site: Site, subject: str, body: Message) -> int:
@@ -118,7 +127,8 @@ def list_schemas(site: Site, web: WebClient) -> None:
 
 def compatibility(family: Family, parts_per_unit: int, site: Site) -> Trial:
     """Checks a large schema against its predecessor. Each trial adds one more part."""
-    subject, name, parts = site.new_name("large"), new_type_name(site), parts_per_unit * site.size
+    subject, name = site.new_name("large"), new_type_name(site)
+    parts = part_count(site, family, parts_per_unit)
     register(site, subject, family(name, parts))
 
     def trial() -> float:
