@@ -100,9 +100,13 @@ impl AuditSink for LineQueue {
         if lines.len() + line.len() > QUEUED_BYTES_MAX {
             return self.dropped.inc();
         }
+        // The writer waits only while all streams are empty.
+        let was_empty = lines.is_empty();
         lines.push_str(line);
         drop(queued);
-        self.changed.notify_one();
+        if was_empty {
+            self.changed.notify_one();
+        }
     }
 }
 
