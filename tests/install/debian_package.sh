@@ -1,25 +1,28 @@
 #!/usr/bin/env bash
-# Installs, uses, upgrades and purges the Debian package. Run it as root.
+# Lints, installs, uses, upgrades and purges the Debian package. Run it as root.
 #
-# usage: tests/install/debian_package.sh PACKAGE
+# usage: tests/install/debian_package.sh PACKAGE [OLD_PACKAGE]
+#
+# OLD_PACKAGE has its unit in /lib, as those of 0.6.0 and earlier do. The default is a stand-in.
 #
 # It has its own mounts, ports and processes, and overlays take every change of the system's files.
 set -euo pipefail
 # shellcheck source=scripts/lib/common.sh
 . "$(dirname "$0")/../../scripts/lib/common.sh"
 
-[ $# = 1 ] || die "usage: tests/install/debian_package.sh PACKAGE"
+[[ $# = [12] ]] || die "usage: tests/install/debian_package.sh PACKAGE [OLD_PACKAGE]"
 if [ $$ != 1 ]; then
     exec unshare --mount --net --pid --kill-child --mount-proc "$0" "$@"
 fi
 
-UNIT=/lib/systemd/system/tidelog.service
+UNIT=/usr/lib/systemd/system/tidelog.service
 SETTINGS=/etc/tidelog/tidelog.toml
 # The package, the quickstart and the output of the commands.
 WORK=/run/test
 
 main() {
-    isolate "$1"
+    isolate "$@"
+    check_lintian
     check_installation
     check_start_as_root
     check_quickstart
@@ -27,6 +30,7 @@ main() {
     check_upgrade
     check_start_as_root
     check_purge
+    check_move_of_unit
 }
 
 isolate() {
@@ -43,6 +47,7 @@ isolate() {
     fi
     ip link set lo up
     install -D "$1" "$WORK/tidelog.deb"
+    if [ $# = 2 ]; then install "$2" "$WORK/old.deb"; fi
     install -D -t "$WORK/scripts" "$ROOT/scripts/quickstart"
     install -D -t "$WORK/scripts/lib" "$ROOT/scripts/lib/common.sh"
     install -d -m 1777 "$WORK/tmp"
@@ -55,6 +60,16 @@ AS_TIDELOG=(setpriv --reuid tidelog --regid tidelog --init-groups --no-new-privs
 
 # expect WHAT EXPECTED FOUND
 expect() { [ "$2" = "$3" ] || die "$1: expected \"$2\", found \"$3\""; }
+
+check_lintian() {
+    say "running lintian"
+    # The project has no e-mail address, so the maintainer's is root@localhost.
+    lintian --no-cfg --allow-root --fail-on error,warning \
+        --suppress-tags bogus-mail-host,bogus-mail-host-in-debian-changelog,root-in-contact tidelog.deb
+    # Debian 12's lintian accepts these directories, which are links into /usr.
+    expect "files outside /usr and /etc" "" \
+        "$(dpkg-deb --fsys-tarfile tidelog.deb | tar -t | grep -Ev '^\./($|usr/|etc/)')"
+}
 
 check_installation() {
     say "installing"
@@ -126,4 +141,27 @@ check_purge() {
     stop_node
 }
 
-main "$1"
+# Both paths name one file, so dpkg must not delete the new unit when it removes the old one.
+check_move_of_unit() {
+    say "upgrading from a package with its unit in /lib"
+    [ -e old.deb ] || build_old_package
+    dpkg --purge tidelog
+    dpkg --install old.deb
+    systemctl enable tidelog
+    dpkg --install tidelog.deb
+    expect "the unit" "$(tidelog generate systemd)" "$(cat "$UNIT")"
+    expect "the unit's state" enabled "$(systemctl is-enabled tidelog)"
+    cmp "$UNIT" /etc/systemd/system/multi-user.target.wants/tidelog.service
+    dpkg --purge tidelog
+    expect "units and links after a purge" "" "$(find /etc/systemd /usr/lib/systemd -name 'tidelog*')"
+}
+
+build_old_package() {
+    install -D -m 0644 -t old/lib/systemd/system "$UNIT"
+    echo '# The old unit.' >>old/lib/systemd/system/tidelog.service
+    install -d old/DEBIAN
+    dpkg-deb --field tidelog.deb | sed 's/^Version: .*/Version: 0.6.0/' >old/DEBIAN/control
+    dpkg-deb --build old old.deb
+}
+
+main "$@"
