@@ -149,7 +149,10 @@ pub(crate) fn write_synced(
     let failed = |error| DiskError::of("cannot write", path, error);
     let file = fs.open(path, OpenMode::CreateOrOpen, Caching::Buffered).map_err(failed)?;
     write_all_at(&*file, &mut [IoSlice::new(bytes)], 0).map_err(failed)?;
-    file.set_len(bytes.len() as u64).map_err(failed)?;
+    // A truncation on XFS waits until the new bytes are on disk, even if the length stays the same.
+    if file.len().map_err(failed)? > bytes.len() as u64 {
+        file.set_len(bytes.len() as u64).map_err(failed)?;
+    }
     if sync {
         file.sync().map_err(|error| Fatal::new("cannot sync", path, error))?;
     }
@@ -172,5 +175,29 @@ pub(crate) fn list_or_none(fs: &dyn FileSystem, path: &Path) -> Result<Vec<PathB
     match fs.list(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
         listed => listed.map_err(|error| DiskError::of("cannot list", path, error)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use tidelog_journal::env::{
+        fault_injection::{Call, FaultFileSystem},
+        mem::MemFileSystem,
+    };
+
+    use super::*;
+
+    #[test]
+    fn a_file_is_truncated_only_if_its_new_contents_are_shorter() {
+        let mem = MemFileSystem::new();
+        let faults = FaultFileSystem::new(Arc::new(mem.clone()));
+        let path = Path::new("/file");
+        for (contents, truncations) in [("new", 0), ("longer", 0), ("latest", 0), ("short", 1)] {
+            write_synced(&faults, path, contents.as_bytes(), false).unwrap();
+            assert_eq!(mem.contents(path).unwrap(), contents.as_bytes());
+            assert_eq!(faults.calls(Call::SetLen), truncations, "{contents}");
+        }
     }
 }
