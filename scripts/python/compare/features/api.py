@@ -7,6 +7,7 @@ from typing import Any
 
 from compare.brokers import Broker
 from compare.features.rows import Trial, beside_kafka
+from compare.features.shapes import RECORDS_IN_SMALL_PARTITION
 from compare.features.site import (
     COMMITTED,
     EARLIEST,
@@ -17,6 +18,7 @@ from compare.features.site import (
     TOPIC_RESOURCE,
     TRANSACTION_MS,
     Site,
+    Topics,
     acls_for,
     committing,
     credentials_for,
@@ -119,10 +121,37 @@ def offsets_by_time(site: Site) -> Trial:
                     "Topics.Partitions.Offset", [COMMITTED] * 3 * site.size, list)
 
 
-def greatest_timestamp_of_long_topic(site: Site) -> Trial:
-    last_batches = [end - FULL_BATCH_RECORDS for end in site.end_offsets(site.long_topics)]
-    return repeated(site, "ListOffsets", offsets_at(site.long_topics, MAX_TIMESTAMP),
+def greatest_timestamp_of_last_batches(site: Site, topics: Topics) -> Trial:
+    last_batches = [end - FULL_BATCH_RECORDS for end in site.end_offsets(topics)]
+    return repeated(site, "ListOffsets", offsets_at(topics, MAX_TIMESTAMP),
                     "Topics.Partitions.Offset", last_batches, list)
+
+
+def after_write(site: Site, topics: Topics, search: Trial) -> Trial:
+    """Tidelog keeps a partition's greatest timestamp until its records change. So each trial first
+    writes an old record to every partition: the result stays the same, but needs a search."""
+    write = produce(site, topics)
+
+    def trial() -> float:
+        write()
+        return search()
+
+    return trial
+
+
+def first_greatest_timestamp(site: Site) -> Trial:
+    partitions, records = 3 * site.size // 10, RECORDS_IN_SMALL_PARTITION
+    topic = site.new_topic("searched", partitions)
+    topics = {topic: partitions}
+    site.produce(topic, [site.shapes.batch(records, step_ms=1)] * partitions)
+    search = repeated(site, "ListOffsets", offsets_at(topics, MAX_TIMESTAMP),
+                      "Topics.Partitions.Offset", [records - 1] * partitions, list)
+    return after_write(site, topics, search)
+
+
+def first_greatest_timestamp_of_long_topic(site: Site) -> Trial:
+    topics = site.new_long_topics()
+    return after_write(site, topics, greatest_timestamp_of_last_batches(site, topics))
 
 
 def greatest_timestamp_of_small_batches(site: Site) -> Trial:
@@ -157,8 +186,8 @@ def fetch_small_topics(site: Site) -> Trial:
                     2 * site.size, lambda batches: sum(map(bool, batches)))
 
 
-def produce(site: Site) -> Trial:
-    (topic, partitions), = site.scratch_topics.items()
+def produce(site: Site, topics: Topics) -> Trial:
+    (topic, partitions), = topics.items()
     return repeated(site, "Produce", producing(topic, [site.shapes.batch(1)] * partitions),
                     "Responses.PartitionResponses", partitions)
 
@@ -177,7 +206,8 @@ def write_beside_connections(site: Site) -> Trial:
 
 
 def delete_records(site: Site) -> Trial:
-    write, topics = produce(site), site.scratch_topics
+    topics = site.scratch_topics
+    write = produce(site, topics)
 
     def trial() -> float:
         write()
@@ -408,7 +438,11 @@ ROWS = [
     beside_kafka("ListOffsets, greatest timestamp",
                  partial(list_offsets, MAX_TIMESTAMP, lambda records: records - 1), limit=1),
     beside_kafka("ListOffsets, greatest timestamp of long partitions",
-                 greatest_timestamp_of_long_topic, limit=1),
+                 lambda site: greatest_timestamp_of_last_batches(site, site.long_topics), limit=1),
+    beside_kafka("ListOffsets, greatest timestamp after a write", first_greatest_timestamp,
+                 limit=1),
+    beside_kafka("ListOffsets, greatest timestamp of long partitions after a write",
+                 first_greatest_timestamp_of_long_topic, limit=1),
     beside_kafka("ListOffsets, greatest timestamp of small batches",
                  greatest_timestamp_of_small_batches, limit=1),
     beside_kafka("ListOffsets, by time in long partitions", time_in_long_topic),
@@ -431,7 +465,8 @@ ROWS = [
     beside_kafka("DescribeClientQuotas", describe_quotas),
     beside_kafka("DescribeUserScramCredentials", describe_users),
     beside_kafka("Produce, p99 beside many connections", write_beside_connections, limit=3),
-    beside_kafka("Produce, a record for each partition", produce, is_bound_by_sync=True),
+    beside_kafka("Produce, a record for each partition",
+                 lambda site: produce(site, site.scratch_topics), is_bound_by_sync=True),
     beside_kafka("OffsetCommit", commit_offsets, limit=1.2),
     beside_kafka("OffsetDelete", delete_offsets),
     beside_kafka("DeleteGroups", delete_groups, is_bound_by_sync=True),

@@ -64,6 +64,10 @@ class Site:
 
     @cached_property
     def long_topics(self) -> Topics:
+        """Long partitions to which no row writes."""
+        return self.new_long_topics()
+
+    def new_long_topics(self) -> Topics:
         """1,000 records for each unit of the size, as a bulk load writes them: in the largest
         batches, whose records share a timestamp. That is the first one plus the batch's offset."""
         topic = self.new_topic("long", LONG_PARTITIONS)
