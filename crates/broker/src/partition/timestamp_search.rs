@@ -122,31 +122,30 @@ struct SearchReply {
 /// Runs searches, and stores each result at the search's index in `results`. The indexes must
 /// ascend. Dropping the future cancels the unfinished searches.
 pub(crate) async fn run_searches(
-    mut queue: VecDeque<(usize, Search)>,
+    searches: VecDeque<(usize, Search)>,
     walker: &RecordWalker,
     results: &mut [SearchResult],
 ) {
-    if queue.len() <= ROUND_SEARCHES_MAX {
-        return run_rounds(queue, walker, results).await;
-    }
     // With two rounds in flight, two processors share the work, and waits for the disk overlap.
-    let mut later = queue.split_off(queue.len() / 2);
-    let first_index = later[0].0;
-    later.iter_mut().for_each(|(index, _)| *index -= first_index);
-    let (results, later_results) = results.split_at_mut(first_index);
-    join(run_rounds(queue, walker, results), run_rounds(later, walker, later_results)).await;
+    // The queues take turns, because the searches of one topic may cost much more than another's.
+    let queue_count = if searches.len() > ROUND_SEARCHES_MAX { 2 } else { 1 };
+    let mut queues = [VecDeque::new(), VecDeque::new()];
+    let mut results = results.iter_mut().enumerate();
+    for (number, (index, search)) in searches.into_iter().enumerate() {
+        let result = results.find(|(other, _)| *other == index);
+        let (_, result) = result.expect("the indexes of the searches must ascend");
+        queues[number % queue_count].push_back((result, search));
+    }
+    let [first, second] = queues;
+    join(run_rounds(first, walker), run_rounds(second, walker)).await;
 }
 
-/// Runs searches one round at a time.
-async fn run_rounds(
-    mut queue: VecDeque<(usize, Search)>,
-    walker: &RecordWalker,
-    results: &mut [SearchResult],
-) {
+/// Runs searches one round at a time, and stores their results.
+async fn run_rounds(mut queue: VecDeque<(&mut SearchResult, Search)>, walker: &RecordWalker) {
     let mut round_len = FIRST_ROUND_SEARCHES;
-    while let Some((index, first)) = queue.front_mut() {
+    while let Some((result, first)) = queue.front_mut() {
         let Ok(block) = first.next_remote_block().await else {
-            results[*index] = Err(ErrorCode::KafkaStorageError);
+            **result = Err(ErrorCode::KafkaStorageError);
             queue.pop_front();
             continue;
         };
@@ -162,17 +161,17 @@ async fn run_rounds(
         // Large batches end a round early, and the rest of it was prepared in vain.
         round_len = ROUND_SEARCHES_MAX.min(2 * steps.len());
         let stepped = Vec::from_iter(queue.drain(..steps.len()).zip(steps));
-        for ((index, search), step) in stepped {
+        for ((result, search), step) in stepped {
             match step {
-                _ if search.is_overtaken() => queue.push_front((index, search)),
-                Ok(SearchStep::Continue(next)) => queue.push_front((index, next)),
+                _ if search.is_overtaken() => queue.push_front((result, search)),
+                Ok(SearchStep::Continue(next)) => queue.push_front((result, next)),
                 Ok(SearchStep::Found(found)) => {
                     if let Some(range) = search.intact_range {
                         search.partition.greatest_timestamp.set(range, found);
                     }
-                    results[index] = search.check_bound(found);
+                    *result = search.check_bound(found);
                 }
-                Err(code) => results[index] = Err(code),
+                Err(code) => *result = Err(code),
             }
         }
     }
