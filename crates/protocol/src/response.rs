@@ -7,6 +7,7 @@ use crate::{
     header::RequestHeader,
     primitive_types::Writer as _,
     request::codec_version,
+    throttle_time,
 };
 
 /// A response that cannot be encoded in its API version. This indicates a bug in the broker.
@@ -47,15 +48,49 @@ pub fn encode_each<T, R: Encodable>(
     frame.put_int32(0);
     frame.put_count(api.is_flexible(version), Some(items.len()));
     for item in items {
-        let encoded = result_of(item, frame.len()).encode(&mut frame, version);
-        encoded.map_err(|error| EncodeError {
-            api: api.name(),
-            version,
-            reason: error.to_string(),
-        })?;
+        put_result(&result_of(item, frame.len()), request, &mut frame)?;
     }
     frame.put_no_tagged_fields(api.is_flexible(version));
     Ok(Outgoing::from_frame(frame))
+}
+
+/// Encodes a response that consists of a throttle time, if its version has one, and of topics that
+/// each have a name and one result for each partition. Only one result is in memory at a time.
+///
+/// # Errors
+/// As [`encode`].
+pub fn encode_by_topic<'a, P: 'a, R: Encodable>(
+    request: &RequestHeader,
+    topics: impl ExactSizeIterator<Item = (&'a str, &'a [P])>,
+    mut result_of: impl FnMut(&P) -> R,
+) -> Result<Outgoing, EncodeError> {
+    let (api, version) = (request.api_key, request.api_version);
+    let flexible = api.is_flexible(version);
+    let mut frame = begin_frame(api, version, request.correlation_id, 0);
+    if throttle_time::first_version(api).is_some_and(|first| version >= first) {
+        frame.put_int32(0);
+    }
+    frame.put_count(flexible, Some(topics.len()));
+    for (name, partitions) in topics {
+        frame.put_string(flexible, Some(name));
+        frame.put_count(flexible, Some(partitions.len()));
+        for partition in partitions {
+            put_result(&result_of(partition), request, &mut frame)?;
+        }
+        frame.put_no_tagged_fields(flexible);
+    }
+    frame.put_no_tagged_fields(flexible);
+    Ok(Outgoing::from_frame(frame))
+}
+
+fn put_result<R: Encodable>(
+    result: &R,
+    request: &RequestHeader,
+    frame: &mut Vec<u8>,
+) -> Result<(), EncodeError> {
+    let (api, version) = (request.api_key, request.api_version);
+    let encoded = result.encode(frame, codec_version(api, version));
+    encoded.map_err(|error| EncodeError { api: api.name(), version, reason: error.to_string() })
 }
 
 /// Encodes a response in the given API version, which may differ from the request's.
@@ -82,7 +117,10 @@ pub(crate) fn encode_as<R: Encodable>(
 
 #[cfg(test)]
 mod tests {
-    use kafka_protocol::messages::ListOffsetsResponse;
+    use kafka_protocol::messages::{
+        ListOffsetsResponse, TopicName,
+        list_offsets_response::{ListOffsetsPartitionResponse, ListOffsetsTopicResponse},
+    };
 
     use super::*;
     use crate::ApiKey;
@@ -97,6 +135,24 @@ mod tests {
         let outgoing = encode(&header(ApiKey::ListOffsets, 11), &response).unwrap();
         let expected = [0, 0, 0, 11, 1, 2, 3, 4, 0, 0, 0, 0, 9, 1, 0];
         assert_eq!(outgoing.to_bytes(), expected[..]);
+    }
+
+    #[test]
+    fn a_response_that_is_encoded_by_topic_equals_the_codecs() {
+        let result =
+            |index: &i32| ListOffsetsPartitionResponse::default().with_partition_index(*index);
+        let topics: [(&str, &[i32]); 2] = [("a", &[3, 1]), ("b", &[])];
+        let expected = topics.map(|(name, indexes)| {
+            ListOffsetsTopicResponse::default()
+                .with_name(TopicName(name.into()))
+                .with_partitions(indexes.iter().map(result).collect())
+        });
+        let expected = ListOffsetsResponse::default().with_topics(expected.into());
+        for version in 1..=11 {
+            let header = header(ApiKey::ListOffsets, version);
+            let encoded = encode_by_topic(&header, topics.into_iter(), result);
+            assert_eq!(encoded, encode(&header, &expected), "version {version}");
+        }
     }
 
     #[test]

@@ -26,7 +26,7 @@ pub fn raise(response: &mut Outgoing, request: &RequestHeader, milliseconds: i32
 
 /// Returns the first version of the API's response that starts with the throttle time. Produce and
 /// Fetch are omitted, because their handlers set the field without a copy.
-fn first_version(api_key: ApiKey) -> Option<i16> {
+pub(crate) fn first_version(api_key: ApiKey) -> Option<i16> {
     match api_key {
         ApiKey::Produce
         | ApiKey::Fetch

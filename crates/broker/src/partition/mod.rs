@@ -28,6 +28,7 @@ pub(crate) mod metrics_sampler;
 mod mirrored_log;
 mod open_and_recover;
 pub(crate) mod pending_deletion;
+pub(crate) mod prefetch;
 pub(crate) mod producer_budget;
 pub mod purgatory;
 mod range_repair;
@@ -317,11 +318,17 @@ impl Partition {
         self.shared.lock().late_arrivals.remaining_grace(self.shared.clock.elapsed())
     }
 
+    /// Appends the idempotent producers that are active at `expiry_ms`, ordered by id.
+    pub(crate) fn copy_producers(&self, expiry_ms: i64, producers: &mut Vec<ActiveProducer>) {
+        producers.extend(self.shared.lock().replica.active_producers(expiry_ms));
+    }
+
     /// Returns the active idempotent producers, ordered by id.
-    #[must_use]
-    pub fn producers(&self) -> Vec<ActiveProducer> {
-        let expiry_ms = self.shared.clock.expiry_ms();
-        self.shared.lock().replica.active_producers(expiry_ms).collect()
+    #[cfg(test)]
+    fn producers(&self) -> Vec<ActiveProducer> {
+        let mut producers = Vec::new();
+        self.copy_producers(self.shared.clock.expiry_ms(), &mut producers);
+        producers
     }
 
     /// Returns the transactions without a marker, ordered by producer id.

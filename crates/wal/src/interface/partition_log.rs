@@ -88,6 +88,12 @@ impl Log {
         self.shared.config.names.partition(self.inner.id)
     }
 
+    /// Loads the log's lock into the processor's cache, for a caller that is about to use the log.
+    #[inline]
+    pub fn prefetch(&self) {
+        self.inner.prefetch();
+    }
+
     /// Returns the first offset that can still be read.
     #[must_use]
     pub fn log_start_offset(&self) -> Offset {

@@ -1,6 +1,7 @@
 //! One partition's log, as its handles and the threads share it.
 
 use std::{
+    hint::black_box,
     ops::Range,
     sync::{Arc, Mutex, MutexGuard, atomic::Ordering},
 };
@@ -61,6 +62,12 @@ impl LogInner {
 
     pub(crate) fn state(&self) -> MutexGuard<'_, LogState> {
         lock(&self.state)
+    }
+
+    /// Loads the state's lock into the processor's cache, without taking it.
+    #[inline]
+    pub(crate) fn prefetch(&self) {
+        black_box(self.state.is_poisoned());
     }
 
     pub(crate) fn observer(&self) -> Option<Arc<dyn LogObserver>> {

@@ -25,7 +25,10 @@ use tidelog_types::{BrokerId, Offset, TopicIdPartition};
 
 use crate::{
     api::{broker::Broker, request_context::RequestContext},
-    partition::replica_manager::{Topic, Topics},
+    partition::{
+        prefetch::prefetching,
+        replica_manager::{Topic, Topics},
+    },
 };
 
 /// First version with the disk's size (KIP-827).
@@ -51,7 +54,10 @@ pub(crate) fn handle(
     let described = match &request.topics {
         None => topics
             .iter()
-            .map(|it| described(image, it, it.local_partitions().map(|it| it.id().partition)))
+            .map(|topic| {
+                let indexes = (0..topic.partition_count()).filter(|it| topic.log(*it).is_some());
+                described(image, topic, &Vec::from_iter(indexes))
+            })
             .collect(),
         Some(wanted) => named(image, &topics, wanted),
     };
@@ -92,7 +98,7 @@ fn named(
         indexes.sort_unstable();
         indexes.dedup();
         let topic = topics.named(name).ok()?;
-        Some(described(image, topic, indexes.into_iter()))
+        Some(described(image, topic, &indexes))
     });
     described.collect()
 }
@@ -101,10 +107,10 @@ fn named(
 fn described(
     image: Option<(&MetadataImage, BrokerId)>,
     topic: &Topic,
-    indexes: impl Iterator<Item = i32>,
+    indexes: &[i32],
 ) -> DescribeLogDirsTopic {
     let image = image.filter(|_| topic.settings.remote_storage_enable);
-    let partitions = indexes.filter_map(|index| {
+    let found = prefetching(Some(topic), indexes, |index| *index).filter_map(|&index| {
         let id = TopicIdPartition { topic_id: topic.id, partition: index };
         let own = topic.log(index);
         // On a new disk, an offline replica has no log yet, but its remote records are not lost.
@@ -115,8 +121,10 @@ fn described(
         if own.is_none() && !image.is_some_and(is_offline) {
             return None;
         }
-        let local_start = own.map(|own| own.log().log_start_offset());
-        let remote = image.map(|(image, _)| remote_log(image, id, local_start).to_tagged_fields());
+        let remote = image.map(|(image, _)| {
+            let local_start = own.map(|own| own.log().log_start_offset());
+            remote_log(image, id, local_start).to_tagged_fields()
+        });
         let bytes = own.map_or(0, |own| i64::try_from(own.readable_bytes()).unwrap_or(i64::MAX));
         let described = DescribeLogDirsPartition::default()
             .with_partition_index(index)
@@ -124,7 +132,8 @@ fn described(
             .with_offset_lag(own.map_or(0, |own| own.lag()));
         Some(described.with_unknown_tagged_fields(remote.unwrap_or_default()))
     });
-    let partitions = partitions.collect();
+    let mut partitions = Vec::with_capacity(indexes.len());
+    partitions.extend(found);
     let name = TopicName(StrBytes::from_string(topic.name.to_string()));
     DescribeLogDirsTopic::default().with_name(name).with_partitions(partitions)
 }

@@ -5,6 +5,7 @@
 //! the response is next on its connection, and a waiting response counts against the reply budget.
 
 use std::{
+    ops::Range,
     sync::Arc,
     task::{Context, Poll, ready},
     time::Instant,
@@ -13,9 +14,9 @@ use std::{
 use bytes::Bytes;
 use kafka_protocol::{
     messages::{
-        DescribeProducersRequest, DescribeProducersResponse,
+        DescribeProducersRequest,
         describe_producers_request::TopicRequest,
-        describe_producers_response::{PartitionResponse, ProducerState, TopicResponse},
+        describe_producers_response::{PartitionResponse, ProducerState},
     },
     protocol::StrBytes,
 };
@@ -23,7 +24,7 @@ use tidelog_net::{
     ReplyReservation,
     request_handler_trait::{CloseReason, Handled, PendingReply, Reply},
 };
-use tidelog_protocol::{Outgoing, RequestError, request};
+use tidelog_protocol::{Outgoing, RequestError, request, response::encode_by_topic};
 use tidelog_replica::ActiveProducer;
 use tidelog_types::{
     ErrorCode, LeaderEpoch,
@@ -37,8 +38,9 @@ use crate::{
     },
     partition::{
         Partition,
+        prefetch::prefetching,
         purgatory::{ProduceWait, ProduceWaiter},
-        replica_manager::Topics,
+        replica_manager::LookupError,
     },
 };
 
@@ -80,22 +82,44 @@ struct DescribeProducers {
 
 /// The producers of each partition at the time of the lookup, in request order.
 struct ProducerSnapshot {
-    producers: Vec<Vec<ActiveProducer>>,
+    producers: Vec<ActiveProducer>,
+    /// Each partition's part of `producers`.
+    ranges: Vec<Range<usize>>,
     /// Completes each partition once its producers' writes are committed, or with an error. Produce
     /// uses the same kind of wait.
     wait: Arc<ProduceWait>,
 }
 
 impl ProducerSnapshot {
+    /// Adds the next partition. Completes it once its producers' writes are committed, or with an
+    /// error.
+    fn add(&mut self, partition: Result<&Arc<Partition>, ErrorCode>, expiry_ms: i64) {
+        let waiter = ProduceWaiter { wait: Arc::clone(&self.wait), slot: self.ranges.len() };
+        let start = self.producers.len();
+        if let Ok(partition) = partition {
+            partition.copy_producers(expiry_ms, &mut self.producers);
+        }
+        match partition {
+            Ok(_) if self.producers.len() > PRODUCERS_MAX => {
+                self.producers.truncate(start);
+                waiter.complete(ErrorCode::PolicyViolation);
+            }
+            // As in Kafka, any replica responds. A follower doesn't wait for other replicas.
+            Ok(partition) if !partition.is_leader() => waiter.complete(ErrorCode::None),
+            Ok(partition) => partition.await_committed(LeaderEpoch::NONE, waiter),
+            Err(code) => waiter.complete(code),
+        }
+        self.ranges.push(start..self.producers.len());
+    }
+
     fn bytes(&self) -> u64 {
-        let count: usize = self.producers.iter().map(Vec::len).sum();
-        (count * size_of::<ActiveProducer>()) as u64
+        (self.producers.len() * size_of::<ActiveProducer>()) as u64
     }
 
     /// Returns each partition's error code and producers.
-    fn outcomes(self) -> impl Iterator<Item = (ErrorCode, Vec<ActiveProducer>)> {
-        let ProducerSnapshot { producers, wait } = self;
-        producers.into_iter().enumerate().map(move |(slot, found)| (wait.outcome(slot), found))
+    fn outcomes(&self) -> impl Iterator<Item = (ErrorCode, &[ActiveProducer])> {
+        let ranges = self.ranges.iter().cloned().enumerate();
+        ranges.map(|(slot, range)| (self.wait.outcome(slot), &self.producers[range]))
     }
 }
 
@@ -103,49 +127,51 @@ impl DescribeProducers {
     fn find(&self) -> ProducerSnapshot {
         let topics = self.broker.replicas.topics();
         let partitions = self.topics.iter().map(|topic| topic.partition_indexes.len()).sum();
-        let wait = ProduceWait::new(partitions);
-        let mut producers_left = PRODUCERS_MAX;
-        let mut found = Vec::with_capacity(partitions);
-        for topic in &self.topics {
-            let allowed = self.broker.require(
-                &self.context,
-                AclOperation::Read,
-                Resource::topic(&topic.name),
-            );
-            for index in &topic.partition_indexes {
-                let waiter = ProduceWaiter { wait: Arc::clone(&wait), slot: found.len() };
-                let partition =
-                    allowed.and_then(|()| find(&topics, &topic.name, *index, &mut producers_left));
-                found.push(producers(partition, waiter));
+        let expiry_ms = self.broker.clock.expiry_ms();
+        let mut snapshot = ProducerSnapshot {
+            producers: Vec::new(),
+            ranges: Vec::with_capacity(partitions),
+            wait: ProduceWait::new(partitions),
+        };
+        for requested in &self.topics {
+            let name = requested.name.as_str();
+            let allowed =
+                self.broker.require(&self.context, AclOperation::Read, Resource::topic(name));
+            let topic = allowed.and_then(|()| {
+                topics.named(name).map(Arc::as_ref).map_err(LookupError::error_code)
+            });
+            for index in prefetching(topic.ok(), &requested.partition_indexes, |index| *index) {
+                let partition = topic.and_then(|topic| {
+                    replica_selector::readable(topic, *index).map_err(LookupError::error_code)
+                });
+                snapshot.add(partition, expiry_ms);
             }
         }
-        ProducerSnapshot { producers: found, wait }
+        snapshot.producers.shrink_to_fit();
+        snapshot
     }
 
     fn finish(&mut self) -> Result<Outgoing, CloseReason> {
-        let mut outcomes = self.snapshot.take().into_iter().flat_map(ProducerSnapshot::outcomes);
-        let mut respond_for = |index| {
-            let (code, producers) = outcomes.next().unwrap_or((ErrorCode::RequestTimedOut, vec![]));
-            self.partition_response(index, code, producers)
-        };
-        let topics = self.topics.iter().map(|topic| {
-            let partitions =
-                topic.partition_indexes.iter().map(|index| respond_for(*index)).collect();
-            TopicResponse::default().with_name(topic.name.clone()).with_partitions(partitions)
+        let snapshot = self.snapshot.take();
+        let mut outcomes = snapshot.iter().flat_map(ProducerSnapshot::outcomes);
+        let topics =
+            self.topics.iter().map(|topic| (topic.name.as_str(), &topic.partition_indexes[..]));
+        let encoded = encode_by_topic(&self.context.header, topics, |index| {
+            let (code, producers) = outcomes.next().unwrap_or((ErrorCode::RequestTimedOut, &[]));
+            self.partition_response(*index, code, producers)
         });
-        let response = DescribeProducersResponse::default().with_topics(topics.collect());
-        self.context.encode(&self.broker.metrics, &response)
+        self.context.finish_encoded(&self.broker.metrics, encoded)
     }
 
     fn partition_response(
         &self,
         index: i32,
         code: ErrorCode,
-        producers: Vec<ActiveProducer>,
+        producers: &[ActiveProducer],
     ) -> PartitionResponse {
         let answer = PartitionResponse::default().with_partition_index(index);
         if code == ErrorCode::None {
-            let states = producers.into_iter().map(to_wire).collect();
+            let states = producers.iter().map(to_wire).collect();
             return answer.with_error_message(None).with_active_producers(states);
         }
         answer
@@ -182,44 +208,7 @@ impl PendingReply for DescribeProducers {
     }
 }
 
-/// Returns a partition's producers. Completes the waiter once their writes are committed, or with
-/// an error.
-fn producers(
-    found: Result<(&Partition, Vec<ActiveProducer>), ErrorCode>,
-    waiter: ProduceWaiter,
-) -> Vec<ActiveProducer> {
-    match found {
-        // As in Kafka, any replica responds. A follower doesn't wait for other replicas.
-        Ok((partition, producers)) if !partition.is_leader() => {
-            waiter.complete(ErrorCode::None);
-            producers
-        }
-        Ok((partition, producers)) => {
-            partition.await_committed(LeaderEpoch::NONE, waiter);
-            producers
-        }
-        Err(code) => {
-            waiter.complete(code);
-            Vec::new()
-        }
-    }
-}
-
-fn find<'a>(
-    topics: &'a Topics,
-    topic: &str,
-    index: i32,
-    producers_left: &mut usize,
-) -> Result<(&'a Partition, Vec<ActiveProducer>), ErrorCode> {
-    let partition = topics.named(topic).and_then(|topic| replica_selector::readable(topic, index));
-    let partition = partition.map_err(|error| error.error_code())?;
-    let producers = partition.producers();
-    *producers_left =
-        producers_left.checked_sub(producers.len()).ok_or(ErrorCode::PolicyViolation)?;
-    Ok((partition, producers))
-}
-
-fn to_wire(producer: ActiveProducer) -> ProducerState {
+fn to_wire(producer: &ActiveProducer) -> ProducerState {
     ProducerState::default()
         .with_producer_id(producer.producer_id.0.into())
         .with_producer_epoch(i32::from(producer.producer_epoch.0))

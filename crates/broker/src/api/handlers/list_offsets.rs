@@ -12,12 +12,11 @@ use std::{
 
 use bytes::Bytes;
 use kafka_protocol::messages::{
-    ListOffsetsRequest, ListOffsetsResponse,
-    list_offsets_request::ListOffsetsPartition,
-    list_offsets_response::{ListOffsetsPartitionResponse, ListOffsetsTopicResponse},
+    ListOffsetsRequest, list_offsets_request::ListOffsetsPartition,
+    list_offsets_response::ListOffsetsPartitionResponse,
 };
 use tidelog_net::request_handler_trait::{CloseReason, Handled};
-use tidelog_protocol::{Outgoing, RequestError, request};
+use tidelog_protocol::{Outgoing, RequestError, request, response::encode_by_topic};
 use tidelog_types::{
     ErrorCode, LeaderEpoch, Offset,
     acl::{AclOperation, Resource},
@@ -33,6 +32,7 @@ use crate::{
         routing::replica_selector::{self, DEBUGGING_REPLICA_ID},
     },
     partition::{
+        prefetch::prefetching,
         replica_manager::Topic,
         timestamp_search::{
             NewLeaderBound, Search, SearchResult, TimestampAndOffset, run_searches,
@@ -99,8 +99,8 @@ pub(crate) fn handle(
     for requested in &request.topics {
         let name = requested.name.as_str();
         let allowed = broker.require(&context, AclOperation::Describe, Resource::topic(name));
-        let topic = topics.named(name).map_err(|error| error.error_code());
-        for wanted in &requested.partitions {
+        let topic = topics.named(name).map(Arc::as_ref).map_err(|error| error.error_code());
+        for wanted in prefetching(topic.ok(), &requested.partitions, |it| it.partition_index) {
             let lookup = allowed.and_then(|()| {
                 if repeated.contains(&(name, wanted.partition_index)) {
                     return Err(ErrorCode::InvalidRequest);
@@ -231,27 +231,22 @@ fn respond(
     results: Vec<SearchResult>,
 ) -> Result<Outgoing, CloseReason> {
     let mut results = results.into_iter();
-    let mut topics = Vec::with_capacity(request.topics.len());
-    for topic in &request.topics {
-        let mut partitions = Vec::with_capacity(topic.partitions.len());
-        for (wanted, result) in topic.partitions.iter().zip(results.by_ref()) {
-            let response = ListOffsetsPartitionResponse::default()
-                .with_partition_index(wanted.partition_index);
-            partitions.push(match result {
-                Ok(result) => response
-                    .with_timestamp(result.timestamp_ms)
-                    .with_offset(result.offset)
-                    .with_leader_epoch(match context.version() {
-                        ..=3 => LeaderEpoch::NONE.0,
-                        _ => result.leader_epoch.0,
-                    }),
-                Err(code) => response.with_error_code(context.error(&broker.metrics, code)),
-            });
+    let topics = request.topics.iter().map(|topic| (topic.name.as_str(), &topic.partitions[..]));
+    let encoded = encode_by_topic(&context.header, topics, |wanted| {
+        let response =
+            ListOffsetsPartitionResponse::default().with_partition_index(wanted.partition_index);
+        match results.next().expect("each requested partition must have a result") {
+            Ok(result) => response
+                .with_timestamp(result.timestamp_ms)
+                .with_offset(result.offset)
+                .with_leader_epoch(match context.version() {
+                    ..=3 => LeaderEpoch::NONE.0,
+                    _ => result.leader_epoch.0,
+                }),
+            Err(code) => response.with_error_code(context.error(&broker.metrics, code)),
         }
-        let response = ListOffsetsTopicResponse::default();
-        topics.push(response.with_name(topic.name.clone()).with_partitions(partitions));
-    }
-    context.encode(&broker.metrics, &ListOffsetsResponse::default().with_topics(topics))
+    });
+    context.finish_encoded(&broker.metrics, encoded)
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ use tidelog_wal::ReadError;
 
 use crate::{
     api::{broker::Broker, request_context::RequestContext, routing::replica_selector},
-    partition::{error_codes, replica_manager::Topic},
+    partition::{error_codes, prefetch::prefetching, replica_manager::Topic},
 };
 
 pub(crate) fn handle(
@@ -46,7 +46,8 @@ pub(crate) fn handle(
         let found =
             allowed.and_then(|()| topics.named(&topic.topic).map_err(|error| error.error_code()));
         let mut partitions = Vec::with_capacity(topic.partitions.len());
-        for wanted in &topic.partitions {
+        for wanted in prefetching(found.ok().map(Arc::as_ref), &topic.partitions, |it| it.partition)
+        {
             let entry = EpochEndOffset::default().with_partition(wanted.partition);
             let end = found.and_then(|found| epoch_end(broker, found, wanted));
             partitions.push(match end {
