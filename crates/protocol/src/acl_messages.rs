@@ -3,11 +3,9 @@
 
 use kafka_protocol::{
     messages::{
-        DescribeAclsRequest,
-        create_acls_request::AclCreation,
-        delete_acls_request::DeleteAclsFilter,
-        delete_acls_response::DeleteAclsMatchingAcl,
-        describe_acls_response::{AclDescription, DescribeAclsResource},
+        DescribeAclsRequest, create_acls_request::AclCreation,
+        delete_acls_request::DeleteAclsFilter, delete_acls_response::DeleteAclsMatchingAcl,
+        describe_acls_response::DescribeAclsResource,
     },
     protocol::StrBytes,
 };
@@ -186,28 +184,6 @@ pub fn from_resources(resources: &[DescribeAclsResource]) -> Result<Vec<Acl>> {
         })
     });
     creations.map(|creation| from_creation(&creation)).collect()
-}
-
-/// Groups ACLs by resource pattern, for a DescribeAcls response.
-pub fn to_resources<'a>(acls: impl Iterator<Item = &'a Acl>) -> Vec<DescribeAclsResource> {
-    let mut acls: Vec<&Acl> = acls.collect();
-    acls.sort_unstable();
-    let pattern = |acl: &'a Acl| (acl.resource_type, acl.pattern_type, &acl.resource_name);
-    let entry = |acl: &&Acl| {
-        AclDescription::default()
-            .with_principal(text(acl.principal.as_str()))
-            .with_host(text(&acl.host))
-            .with_operation(acl.operation.code())
-            .with_permission_type(acl.permission.code())
-    };
-    let resources = acls.chunk_by(|a, b| pattern(a) == pattern(b)).map(|acls| {
-        DescribeAclsResource::default()
-            .with_resource_type(acls[0].resource_type.code())
-            .with_pattern_type(acls[0].pattern_type.code())
-            .with_resource_name(text(&acls[0].resource_name))
-            .with_acls(acls.iter().map(entry).collect())
-    });
-    resources.collect()
 }
 
 fn resource_type(code: i8) -> Result<ResourceType> {

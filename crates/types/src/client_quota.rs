@@ -1,8 +1,8 @@
 //! Client quotas: what is limited, and for which clients.
 
-use std::{fmt, net::IpAddr};
+use std::{borrow::Cow, fmt, net::IpAddr};
 
-/// What a quota limits.
+/// What a quota limits. The discriminant is its index in [`QuotaKind::ALL`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum QuotaKind {
     /// Bytes of produce requests per second.
@@ -100,17 +100,30 @@ impl QuotaEntity {
     /// Returns the entity's types and names, as in Kafka's protocol. `None` is the default entity.
     #[must_use]
     pub fn components(&self) -> Vec<(&'static str, Option<String>)> {
-        match self {
-            QuotaEntity::Ip(address) => vec![(Self::IP, address.map(|it| it.to_string()))],
-            QuotaEntity::Client { user, client_id } => {
-                let parts = [(Self::USER, user), (Self::CLIENT_ID, client_id)].into_iter();
-                let component = |(entity_type, name): (_, &Option<_>)| match name.clone()? {
-                    EntityName::Default => Some((entity_type, None)),
-                    EntityName::Named(name) => Some((entity_type, Some(name))),
-                };
-                parts.filter_map(component).collect()
+        let owned = |(entity_type, name): (_, Option<Cow<'_, str>>)| {
+            (entity_type, name.map(Cow::into_owned))
+        };
+        self.borrowed_components().map(owned).collect()
+    }
+
+    /// As [`components`](Self::components), without copying the names.
+    pub fn borrowed_components(
+        &self,
+    ) -> impl Iterator<Item = (&'static str, Option<Cow<'_, str>>)> + Clone {
+        let components = match self {
+            QuotaEntity::Ip(address) => {
+                [Some((Self::IP, address.map(|it| Cow::Owned(it.to_string())))), None]
             }
-        }
+            QuotaEntity::Client { user, client_id } => {
+                [(Self::USER, user), (Self::CLIENT_ID, client_id)].map(|(entity_type, name)| {
+                    match name.as_ref()? {
+                        EntityName::Default => Some((entity_type, None)),
+                        EntityName::Named(name) => Some((entity_type, Some(Cow::from(name)))),
+                    }
+                })
+            }
+        };
+        components.into_iter().flatten()
     }
 
     /// Builds an entity from its [`components`](Self::components).

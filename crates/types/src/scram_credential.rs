@@ -16,6 +16,9 @@ pub enum ScramMechanism {
     Sha512 = 2,
 }
 
+/// The iterations of a user's credential for each of [`ScramMechanism::ALL`], if there is one.
+pub type Iterations = [Option<u32>; ScramMechanism::ALL.len()];
+
 impl ScramMechanism {
     /// Both mechanisms.
     pub const ALL: [ScramMechanism; 2] = [ScramMechanism::Sha256, ScramMechanism::Sha512];

@@ -60,7 +60,7 @@ impl Controller {
         changes: &[(String, Option<f64>)],
         room: &mut usize,
     ) -> Result<Vec<MetadataRecord>, String> {
-        let quotas = self.image.client_quotas();
+        let current = self.image.client_quotas().of(entity);
         let (mut seen, mut records) = (BTreeSet::new(), Vec::new());
         for (key, value) in changes {
             if !seen.insert(key) {
@@ -72,12 +72,11 @@ impl Controller {
                 (Err(reason), Some(_)) => return Err(reason),
                 (Err(_), None) => continue,
             };
-            if quotas.get(entity, kind) != value {
+            if current.and_then(|quotas| quotas.get(kind)) != value {
                 records.push(MetadataRecord::ClientQuota { entity: entity.clone(), kind, value });
             }
         }
-        let is_new = QuotaKind::ALL.iter().all(|kind| quotas.get(entity, *kind).is_none());
-        if is_new && !records.is_empty() {
+        if current.is_none() && !records.is_empty() {
             *room = room.checked_sub(1).ok_or_else(|| {
                 format!(
                     "{ENTITIES_MAX} entities have quotas, which is the limit. Remove some, or \

@@ -9,7 +9,21 @@ use tidelog_types::client_quota::{EntityName, QuotaEntity, QuotaKind, QuotaValue
 use crate::record::MetadataRecord;
 
 /// The quotas of one entity.
-pub type EntityQuotas = OrdMap<QuotaKind, QuotaValue>;
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct EntityQuotas([Option<QuotaValue>; QuotaKind::ALL.len()]);
+
+impl EntityQuotas {
+    /// Returns the quota of one kind, if it is set.
+    #[must_use]
+    pub fn get(&self, kind: QuotaKind) -> Option<QuotaValue> {
+        self.0[kind as usize]
+    }
+
+    /// Returns the quotas that are set, ordered by kind.
+    pub fn iter(&self) -> impl Iterator<Item = (QuotaKind, QuotaValue)> + Clone {
+        QuotaKind::ALL.into_iter().filter_map(move |kind| Some((kind, self.get(kind)?)))
+    }
+}
 
 /// All client quotas of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -53,10 +67,16 @@ impl ClientQuotasImage {
         self.entities.iter()
     }
 
+    /// Returns the quotas of exactly this entity, if it has any.
+    #[must_use]
+    pub fn of(&self, entity: &QuotaEntity) -> Option<&EntityQuotas> {
+        self.entities.get(entity)
+    }
+
     /// Returns the quota that is set for exactly this entity.
     #[must_use]
     pub fn get(&self, entity: &QuotaEntity, kind: QuotaKind) -> Option<QuotaValue> {
-        self.entities.get(entity)?.get(&kind).copied()
+        self.of(entity)?.get(kind)
     }
 
     /// Returns the most specific quota for a client, by Kafka's eight levels: the user's own
@@ -92,11 +112,8 @@ impl ClientQuotasImage {
         value: Option<QuotaValue>,
     ) {
         let quotas = self.entities.entry(entity.clone()).or_default();
-        match value {
-            Some(value) => quotas.insert(kind, value),
-            None => quotas.remove(&kind),
-        };
-        if quotas.is_empty() {
+        quotas.0[kind as usize] = value;
+        if *quotas == EntityQuotas::default() {
             self.entities.remove(entity);
         }
     }
@@ -105,8 +122,8 @@ impl ClientQuotasImage {
         for (entity, quotas) in &self.entities {
             records.extend(quotas.iter().map(|(kind, value)| MetadataRecord::ClientQuota {
                 entity: entity.clone(),
-                kind: *kind,
-                value: Some(*value),
+                kind,
+                value: Some(value),
             }));
         }
     }

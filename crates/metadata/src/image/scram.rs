@@ -1,7 +1,7 @@
 //! The part of the metadata image that holds the users' SCRAM credentials.
 
 use imbl::OrdMap;
-use tidelog_types::scram_credential::{SaltSecret, ScramCredential, ScramMechanism};
+use tidelog_types::scram_credential::{Iterations, SaltSecret, ScramCredential, ScramMechanism};
 
 use crate::record::MetadataRecord;
 
@@ -28,6 +28,17 @@ impl ScramImage {
                 move |mechanism| Some((&**user, mechanism, credentials.get(&mechanism)?));
             ScramMechanism::ALL.into_iter().filter_map(credential)
         })
+    }
+
+    /// Returns the iterations of a user's credentials, or `None` if the user has none.
+    #[must_use]
+    pub fn iterations(&self, user: &str) -> Option<Iterations> {
+        self.users.get(user).map(iterations_of)
+    }
+
+    /// Returns all users in order, with the iterations of their credentials.
+    pub fn users(&self) -> impl Iterator<Item = (&str, Iterations)> {
+        self.users.iter().map(|(user, credentials)| (&**user, iterations_of(credentials)))
     }
 
     /// Returns the salt secret. It is `None` until the first credential is created.
@@ -68,4 +79,8 @@ impl ScramImage {
             MetadataRecord::ScramCredential { user, mechanism, credential }
         }));
     }
+}
+
+fn iterations_of(credentials: &OrdMap<ScramMechanism, ScramCredential>) -> Iterations {
+    ScramMechanism::ALL.map(|mechanism| Some(credentials.get(&mechanism)?.iterations))
 }

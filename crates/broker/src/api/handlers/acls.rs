@@ -18,6 +18,7 @@ use tidelog_protocol::{
     acl_messages::{self, InvalidAclField},
     extensions::authorizer::AuthorizerQuery,
     request,
+    security_responses::describe_acls,
 };
 use tidelog_types::ErrorCode;
 
@@ -39,27 +40,31 @@ pub(crate) fn describe(
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: DescribeAclsRequest = request::decode(context.version(), body)?;
-    let response = describe_or_explain(broker, &request).unwrap_or_else(|(code, text)| {
-        DescribeAclsResponse::default()
+    Ok(describe_or_explain(broker, &context, &request).unwrap_or_else(|(code, text)| {
+        let response = DescribeAclsResponse::default()
             .with_error_code(context.error(&broker.metrics, code))
-            .with_error_message(Some(message(text)))
-    });
-    Ok(context.respond(&broker.metrics, &response))
+            .with_error_message(Some(message(text)));
+        context.respond(&broker.metrics, &response)
+    }))
 }
 
 fn describe_or_explain(
     broker: &Broker,
+    context: &RequestContext,
     request: &DescribeAclsRequest,
-) -> Result<DescribeAclsResponse, AclError> {
+) -> Result<Handled, AclError> {
     let authorizer = broker.authorizer.as_ref().ok_or_else(security_disabled)?;
-    let response = DescribeAclsResponse::default().with_error_message(None);
     let query = AuthorizerQuery::from_tagged_fields(&request.unknown_tagged_fields);
     if let Some(query) = query.map_err(invalid)? {
-        return Ok(response.with_unknown_tagged_fields(authorizer.report(query).to_tagged_fields()));
+        let response = DescribeAclsResponse::default()
+            .with_error_message(None)
+            .with_unknown_tagged_fields(authorizer.report(query).to_tagged_fields());
+        return Ok(context.respond(&broker.metrics, &response));
     }
     let filter = acl_messages::from_describe_request(request).map_err(invalid)?;
     let image = broker.image.load();
-    Ok(response.with_resources(acl_messages::to_resources(image.acls().matching(&filter))))
+    let encoded = describe_acls(&context.header, image.acls().matching(&filter));
+    Ok(context.respond_encoded(&broker.metrics, Ok(encoded)))
 }
 
 pub(crate) fn create(

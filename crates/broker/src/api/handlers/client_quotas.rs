@@ -1,25 +1,17 @@
 //! Handles DescribeClientQuotas and AlterClientQuotas (KIP-546).
 
-use std::{cell::LazyCell, collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
-use kafka_protocol::{
-    messages::{
-        AlterClientQuotasRequest, AlterClientQuotasResponse, DescribeClientQuotasRequest,
-        DescribeClientQuotasResponse, alter_client_quotas_request as alter_request,
-        alter_client_quotas_response as alter_response,
-        describe_client_quotas_request::ComponentData,
-        describe_client_quotas_response::{EntityData, EntryData, ValueData},
-    },
-    protocol::StrBytes,
+use kafka_protocol::messages::{
+    AlterClientQuotasRequest, AlterClientQuotasResponse, DescribeClientQuotasRequest,
+    DescribeClientQuotasResponse, alter_client_quotas_request as alter_request,
+    alter_client_quotas_response as alter_response, describe_client_quotas_request::ComponentData,
 };
-use tidelog_metadata::{AlterClientQuota, image::client_quotas::EntityQuotas};
+use tidelog_metadata::AlterClientQuota;
 use tidelog_net::request_handler_trait::Handled;
-use tidelog_protocol::{RequestError, request};
-use tidelog_types::{
-    ErrorCode,
-    client_quota::{QuotaEntity, QuotaKind, QuotaValue},
-};
+use tidelog_protocol::{RequestError, request, security_responses::describe_client_quotas};
+use tidelog_types::{ErrorCode, client_quota::QuotaEntity};
 
 use crate::api::{
     broker::Broker,
@@ -41,20 +33,18 @@ pub(crate) fn describe(
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: DescribeClientQuotasRequest = request::decode(context.version(), body)?;
-    let response = DescribeClientQuotasResponse::default();
-    let response = match check_filter(&request.components) {
-        Ok(()) => {
-            let image = broker.image.load();
-            let found =
-                image.client_quotas().iter().filter(|(entity, _)| matches(&request, entity));
-            response.with_error_message(None).with_entries(Some(found.map(described).collect()))
-        }
-        Err((code, text)) => response
+    if let Err((code, text)) = check_filter(&request.components) {
+        let response = DescribeClientQuotasResponse::default()
             .with_error_code(context.error(&broker.metrics, code))
             .with_error_message(Some(message(text)))
-            .with_entries(None),
-    };
-    Ok(context.respond(&broker.metrics, &response))
+            .with_entries(None);
+        return Ok(context.respond(&broker.metrics, &response));
+    }
+    let image = broker.image.load();
+    let found = image.client_quotas().iter().filter(|(entity, _)| matches(&request, entity));
+    let found = found.map(|(entity, quotas)| (entity, quotas.iter()));
+    let encoded = describe_client_quotas(&context.header, found);
+    Ok(context.respond_encoded(&broker.metrics, Ok(encoded)))
 }
 
 pub(crate) fn alter(
@@ -125,30 +115,15 @@ fn check_filter(components: &[ComponentData]) -> Result<(), ResourceError> {
 
 /// Returns whether the entity has every component of the filter, and no other if it is strict.
 fn matches(filter: &DescribeClientQuotasRequest, entity: &QuotaEntity) -> bool {
-    let components = LazyCell::new(|| entity.components());
     let has = |wanted: &ComponentData| {
-        components.iter().any(|(entity_type, name)| {
-            *entity_type == wanted.entity_type.as_str()
+        entity.borrowed_components().any(|(entity_type, name)| {
+            entity_type == wanted.entity_type.as_str()
                 && (wanted.match_type == MATCH_SPECIFIED
                     || name.as_deref() == wanted._match.as_deref())
         })
     };
     filter.components.iter().all(has)
-        && (!filter.strict || components.len() == filter.components.len())
-}
-
-fn described((entity, quotas): (&QuotaEntity, &EntityQuotas)) -> EntryData {
-    let component = |(entity_type, name): (_, Option<String>)| {
-        EntityData::default()
-            .with_entity_type(StrBytes::from_static_str(entity_type))
-            .with_entity_name(name.map(StrBytes::from_string))
-    };
-    let value = |(kind, value): (&QuotaKind, &QuotaValue)| {
-        ValueData::default().with_key(StrBytes::from_static_str(kind.key())).with_value(value.get())
-    };
-    EntryData::default()
-        .with_entity(entity.components().into_iter().map(component).collect())
-        .with_values(quotas.iter().map(value).collect())
+        && (!filter.strict || entity.borrowed_components().count() == filter.components.len())
 }
 
 fn alteration(entry: &alter_request::EntryData) -> AlterClientQuota {

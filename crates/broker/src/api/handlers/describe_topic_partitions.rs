@@ -3,21 +3,14 @@
 use std::{collections::BTreeSet, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
-use kafka_protocol::{
-    messages::{
-        DescribeTopicPartitionsRequest, DescribeTopicPartitionsResponse, TopicName,
-        describe_topic_partitions_response::{
-            Cursor, DescribeTopicPartitionsResponsePartition as PartitionResponse,
-            DescribeTopicPartitionsResponseTopic as TopicResponse,
-        },
-    },
-    protocol::StrBytes,
-};
-use tidelog_metadata::{
-    MetadataImage, image::TopicImage, is_internal_topic, record::PartitionRegistration,
-};
+use kafka_protocol::messages::DescribeTopicPartitionsRequest;
+use tidelog_metadata::{MetadataImage, image::TopicImage};
 use tidelog_net::request_handler_trait::{CloseReason, Handled};
-use tidelog_protocol::{RequestError, request};
+use tidelog_protocol::{
+    RequestError,
+    metadata_responses::{TopicMetadata, describe_topic_partitions},
+    request,
+};
 use tidelog_types::{
     ErrorCode,
     acl::{AclOperation, Resource},
@@ -25,12 +18,9 @@ use tidelog_types::{
 
 use crate::api::{
     broker::Broker,
-    handlers::metadata::{is_valid_name, uuid},
+    handlers::metadata::is_valid_name,
     request_context::RequestContext,
-    routing::{
-        partition_metadata::{PartitionState, wire_ids},
-        reachable_brokers::ReachableBrokers,
-    },
+    routing::{partition_metadata::describe_topic, reachable_brokers::ReachableBrokers},
 };
 
 /// The maximum number of partitions in a response. Kafka's `max.request.partition.size.limit`
@@ -42,10 +32,10 @@ struct Page<'a> {
     context: &'a RequestContext,
     image: &'a MetadataImage,
     reachable: ReachableBrokers<'a>,
-    topics: Vec<TopicResponse>,
+    topics: Vec<TopicMetadata<'a>>,
     /// The number of partitions that still fit.
     remaining: i32,
-    next_cursor: Option<Cursor>,
+    next_cursor: Option<(&'a str, i32)>,
 }
 
 pub(crate) fn handle(
@@ -86,21 +76,17 @@ pub(crate) fn handle(
         let _ = names.try_for_each(|name| page.add_named(name, first(name)));
     }
     for topic in &page.topics {
-        let code =
-            ErrorCode::from_wire(topic.error_code).expect("the topic's error code must be known");
-        context.error(&broker.metrics, code);
+        context.error(&broker.metrics, topic.error_code);
     }
-    let response = DescribeTopicPartitionsResponse::default()
-        .with_topics(page.topics)
-        .with_next_cursor(page.next_cursor);
-    Ok(context.respond(&broker.metrics, &response))
+    let encoded = describe_topic_partitions(&context.header, &page.topics, page.next_cursor);
+    Ok(context.respond_encoded(&broker.metrics, Ok(encoded)))
 }
 
 /// The page is full.
 struct Full;
 
-impl Page<'_> {
-    fn add_named(&mut self, name: &str, first: i32) -> Result<(), Full> {
+impl<'a> Page<'a> {
+    fn add_named(&mut self, name: &'a str, first: i32) -> Result<(), Full> {
         let allowed =
             self.broker.require(self.context, AclOperation::Describe, Resource::topic(name));
         let code = match allowed.map(|()| self.image.topics().get(name)) {
@@ -112,36 +98,25 @@ impl Page<'_> {
         if self.remaining == 0 {
             return self.end_at(name, 0);
         }
-        let failed =
-            TopicResponse::default().with_error_code(code.code()).with_name(Some(topic_name(name)));
-        self.topics.push(failed);
+        self.topics.push(TopicMetadata::failed(code, Some(name), None));
         Ok(())
     }
 
     /// Adds a topic's partitions from `first` on, until the page is full.
-    fn add(&mut self, topic: &TopicImage, first: i32) -> Result<(), Full> {
+    fn add(&mut self, topic: &'a TopicImage, first: i32) -> Result<(), Full> {
         if self.remaining == 0 {
             return self.end_at(topic.name(), 0);
         }
         let skipped = usize::try_from(first).expect("the cursor's partition must not be negative");
         let remaining = usize::try_from(self.remaining)
             .expect("the remaining partition limit must not be negative");
-        let partitions: Vec<_> = topic
-            .partitions()
-            .skip(skipped)
-            .take(remaining)
-            .map(|(index, registration)| self.partition(index, registration))
-            .collect();
-        let added = i32::try_from(partitions.len()).expect("the partition count must fit an i32");
+        let indexes = skipped..skipped + remaining;
+        let mut described = describe_topic(self.image, &self.reachable, topic, indexes);
+        let added =
+            i32::try_from(described.partitions.len()).expect("the partition count must fit an i32");
         self.remaining -= added;
-        let operations =
-            self.broker.authorized_operations(self.context, Resource::topic(topic.name()));
-        let described = TopicResponse::default()
-            .with_name(Some(topic_name(topic.name())))
-            .with_topic_id(uuid(topic.topic_id()))
-            .with_is_internal(is_internal_topic(topic.name()))
-            .with_topic_authorized_operations(operations)
-            .with_partitions(partitions);
+        described.authorized_operations =
+            Some(self.broker.authorized_operations(self.context, Resource::topic(topic.name())));
         self.topics.push(described);
         match first.saturating_add(added) {
             next if next < topic.partition_count() => self.end_at(topic.name(), next),
@@ -149,30 +124,9 @@ impl Page<'_> {
         }
     }
 
-    fn partition(&self, index: i32, registration: &PartitionRegistration) -> PartitionResponse {
-        let state = PartitionState::of(self.image, &self.reachable, registration);
-        // Kafka lists the last known ELR only while the partition has no leader.
-        let last_known_elr = registration.leader.map_or(&registration.last_known_elr[..], |_| &[]);
-        PartitionResponse::default()
-            .with_error_code(state.code.code())
-            .with_partition_index(index)
-            .with_leader_id(state.leader)
-            .with_leader_epoch(registration.leader_epoch.0)
-            .with_replica_nodes(wire_ids(&registration.replicas))
-            .with_isr_nodes(wire_ids(&registration.isr))
-            .with_eligible_leader_replicas(Some(wire_ids(&registration.elr)))
-            .with_last_known_elr(Some(wire_ids(last_known_elr)))
-            .with_offline_replicas(state.offline)
-    }
-
     /// Ends the page with a cursor that points to this partition.
-    fn end_at(&mut self, topic: &str, partition: i32) -> Result<(), Full> {
-        let cursor = Cursor::default().with_topic_name(topic_name(topic));
-        self.next_cursor = Some(cursor.with_partition_index(partition));
+    fn end_at(&mut self, topic: &'a str, partition: i32) -> Result<(), Full> {
+        self.next_cursor = Some((topic, partition));
         Err(Full)
     }
-}
-
-fn topic_name(name: &str) -> TopicName {
-    TopicName(StrBytes::from_string(name.to_owned()))
 }

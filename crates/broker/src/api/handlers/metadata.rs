@@ -1,27 +1,25 @@
 //! Handles Metadata: topics, partition leaders and broker addresses, with automatic topic creation.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use kafka_protocol::{
-    messages::{
-        BrokerId as WireBrokerId, MetadataRequest, MetadataResponse, TopicName,
-        metadata_response::{
-            MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic,
-        },
-    },
-    protocol::StrBytes,
-};
+use kafka_protocol::{messages::MetadataRequest, protocol::StrBytes};
 use tidelog_metadata::{
     MetadataImage,
     image::{BrokerRegistration, TopicImage},
-    is_internal_topic,
-    record::{Endpoint, PartitionRegistration},
+    record::Endpoint,
 };
 use tidelog_net::request_handler_trait::{CloseReason, Handled, Reply};
-use tidelog_protocol::{Outgoing, RequestError, request};
+use tidelog_protocol::{
+    Outgoing, RequestError,
+    metadata_responses::{
+        self, BrokerMetadata, ClusterMetadata, OMITS_OFFLINE_UNTIL, PartitionMetadata,
+        TopicMetadata,
+    },
+    request,
+};
 use tidelog_types::{
-    BrokerId, ErrorCode, TopicId, Uuid,
+    ErrorCode, TopicId, Uuid,
     acl::{AclOperation, Resource},
 };
 
@@ -32,24 +30,16 @@ use crate::api::{
     pending_reply::{WaitOutcome, park},
     request_context::RequestContext,
     routing::{
-        forwarding::respond_later, partition_metadata::PartitionState,
+        forwarding::respond_later, partition_metadata::describe_topic,
         reachable_brokers::ReachableBrokers, silent_brokers::is_librdkafka, stuck_producers,
     },
 };
 
-/// The last version that omits unreachable replicas and reports an error for them.
-const REACHABLE_REPLICAS_UNTIL: i16 = 0;
+const ALL_PARTITIONS: Range<usize> = 0..usize::MAX;
 /// The first version with `LISTENER_NOT_FOUND`, for a leader that lacks the client's listener.
 const LISTENER_NOT_FOUND_FROM: i16 = 6;
 /// The timeout for creating topics automatically. After it, the client gets a retriable error.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The inputs from which a Metadata response is built.
-struct ResponseInputs<'a> {
-    image: &'a MetadataImage,
-    reachable: ReachableBrokers<'a>,
-    version: i16,
-}
 
 /// A topic in a request, by name or by id.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -83,10 +73,7 @@ pub(crate) fn handle(
     if creatable.is_empty() {
         let broker = Arc::clone(broker);
         let elected = broker.await_new_leaders(|| known_topics(&broker, &context, wanted.as_ref()));
-        let build_response = move || {
-            let response = respond(&broker, &context, &request, wanted.as_ref(), &errors);
-            finish(&broker, &context, response)
-        };
+        let build_response = move || respond(&broker, &context, &request, wanted.as_ref(), &errors);
         return Ok(match elected {
             Some(elected) => park(elected, None, move |_| build_response()),
             None => {
@@ -98,8 +85,7 @@ pub(crate) fn handle(
         let broker = Arc::clone(broker);
         return Ok(respond_later(cluster, async move {
             errors.extend(create_on_controller(&broker, &context, creatable).await);
-            let response = respond(&broker, &context, &request, wanted.as_ref(), &errors);
-            finish(&broker, &context, response)
+            respond(&broker, &context, &request, wanted.as_ref(), &errors)
         }));
     }
     let now_ms = Some(broker.clock.wall_ms());
@@ -110,44 +96,42 @@ pub(crate) fn handle(
             audit_automatic_creation(&broker, &context, results);
         }
         errors.extend(create_errors(&broker, created));
-        let response = respond(&broker, &context, &request, wanted.as_ref(), &errors);
-        finish(&broker, &context, response)
+        respond(&broker, &context, &request, wanted.as_ref(), &errors)
     }))
 }
 
 /// Adapts a response to a recent failover and to an expired lease, and encodes it.
-fn finish(
+fn finish<'a>(
     broker: &Broker,
     context: &RequestContext,
-    mut response: MetadataResponse,
+    image: &'a MetadataImage,
+    mut response: ClusterMetadata<'a>,
 ) -> Result<Outgoing, CloseReason> {
     // Only librdkafka needs recently fenced brokers listed, and only along with partition leaders.
     // An admin client would connect to them.
     if context.client_software().is_some_and(is_librdkafka) && !response.topics.is_empty() {
-        let image = broker.image.load();
-        let mut fenced = broker.recently_fenced(&image, context);
-        fenced.retain(|(it, _)| response.brokers.iter().all(|b| b.node_id.0 != it.broker_id.0));
-        response.brokers.extend(fenced.into_iter().map(to_wire_broker));
+        let mut fenced = broker.recently_fenced(image, context);
+        fenced.retain(|(it, _)| response.brokers.iter().all(|listed| listed.id != it.broker_id));
+        response.brokers.extend(fenced.into_iter().map(describe_broker));
         stuck_producers::hide_leaders(broker, context, &mut response);
     }
     if hide_deposed_leader(broker, &mut response) || has_only_stale_leaders(broker, &response) {
         context.note_cut_off()?;
     }
-    context.encode(&broker.metrics, &response)
+    Ok(context.finish(&broker.metrics, metadata_responses::metadata(&context.header, &response)))
 }
 
 /// Reports no leader for this broker's partitions in topics that another broker may have taken
 /// over. Returns whether there are any such topics.
-fn hide_deposed_leader(broker: &Broker, response: &mut MetadataResponse) -> bool {
-    let (me, mut found) = (broker.identity.node_id.0, false);
-    for topic in response.topics.iter_mut().filter(|topic| topic.error_code == 0) {
-        if !broker.may_have_stale_leaders(topic.name.as_deref().map(StrBytes::as_str)) {
+fn hide_deposed_leader(broker: &Broker, response: &mut ClusterMetadata<'_>) -> bool {
+    let (me, mut found) = (broker.identity.node_id, false);
+    for topic in response.topics.iter_mut().filter(|topic| topic.error_code == ErrorCode::None) {
+        if !broker.may_have_stale_leaders(topic.name) {
             continue;
         }
         found = true;
-        for partition in topic.partitions.iter_mut().filter(|it| it.leader_id.0 == me) {
-            partition.leader_id = WireBrokerId(-1);
-            partition.error_code = ErrorCode::LeaderNotAvailable.code();
+        for partition in topic.partitions.iter_mut().filter(|it| it.leader == Some(me)) {
+            partition.hide_leader();
         }
     }
     found
@@ -156,13 +140,13 @@ fn hide_deposed_leader(broker: &Broker, response: &mut MetadataResponse) -> bool
 /// Returns whether this broker has had no controller for a whole session and leads none of the
 /// partitions. The client then has no use for this broker, and would never learn of new leaders
 /// from it.
-fn has_only_stale_leaders(broker: &Broker, response: &MetadataResponse) -> bool {
+fn has_only_stale_leaders(broker: &Broker, response: &ClusterMetadata<'_>) -> bool {
     let is_isolated =
         broker.cluster.as_ref().is_some_and(|it| it.lease.session_expired_for().is_some());
     let mut partitions = response.topics.iter().flat_map(|topic| &topic.partitions).peekable();
     is_isolated
         && partitions.peek().is_some()
-        && partitions.all(|partition| partition.leader_id.0 != broker.identity.node_id.0)
+        && partitions.all(|partition| partition.leader != Some(broker.identity.node_id))
 }
 
 /// Returns the ids of the requested topics that exist. Forbidden topics are omitted, or the delay
@@ -209,50 +193,56 @@ fn respond(
     request: &MetadataRequest,
     wanted: Option<&BTreeSet<RequestedTopic>>,
     errors: &CreateErrors,
-) -> MetadataResponse {
+) -> Result<Outgoing, CloseReason> {
     let image = broker.image.load();
     let reachable = ReachableBrokers::of(&image, context.listener());
-    let view = ResponseInputs { image: &image, reachable, version: context.version() };
-    let mut topics: Vec<MetadataResponseTopic> = match wanted {
+    let mut topics: Vec<TopicMetadata<'_>> = match wanted {
         None => {
             let all = image.topics().iter();
             let visible = all.filter(|it| broker.may_list(context, Resource::topic(it.name())));
-            visible.map(|topic| describe_topic(&view, topic)).collect()
+            visible.map(|topic| describe_topic(&image, &reachable, topic, ALL_PARTITIONS)).collect()
         }
         Some(wanted) => {
             let describe = |wanted| match find_authorized(broker, context, &image, wanted, errors) {
-                Ok(topic) => describe_topic(&view, topic),
+                Ok(topic) => describe_topic(&image, &reachable, topic, ALL_PARTITIONS),
                 Err(code) => failed_topic(wanted, code),
             };
             wanted.iter().map(describe).collect()
         }
     };
     for topic in &mut topics {
-        broker.metrics.api(context.header.api_key).error(code_of(topic));
+        broker.metrics.api(context.header.api_key).error(topic.error_code);
         if request.include_topic_authorized_operations
-            && let (0, Some(name)) = (topic.error_code, &topic.name)
+            && let (ErrorCode::None, Some(name)) = (topic.error_code, topic.name)
         {
-            topic.topic_authorized_operations =
-                broker.authorized_operations(context, Resource::topic(name));
+            topic.authorized_operations =
+                Some(broker.authorized_operations(context, Resource::topic(name)));
+        }
+        for partition in &mut topic.partitions {
+            partition.error_code = error_code_in(context.version(), partition);
         }
     }
-    let mut response = MetadataResponse::default()
-        .with_brokers(view.reachable.iter().map(to_wire_broker).collect())
-        .with_cluster_id(Some(broker.cluster_id()))
-        .with_controller_id(view.reachable.some_controller(broker.identity.node_id))
-        .with_topics(topics);
-    if request.include_cluster_authorized_operations {
-        response.cluster_authorized_operations = broker.cluster_operations(context);
-    }
-    response
+    let cluster_id = broker.cluster_id();
+    let response = ClusterMetadata {
+        brokers: reachable.iter().map(describe_broker).collect(),
+        cluster_id: cluster_id.as_str(),
+        controller_id: reachable.some_controller(broker.identity.node_id).0,
+        topics,
+        authorized_operations: (request.include_cluster_authorized_operations)
+            .then(|| broker.cluster_operations(context)),
+    };
+    finish(broker, context, &image, response)
 }
 
-fn to_wire_broker((broker, endpoint): (&BrokerRegistration, &Endpoint)) -> MetadataResponseBroker {
-    MetadataResponseBroker::default()
-        .with_node_id(WireBrokerId(broker.broker_id.0))
-        .with_host(StrBytes::from_string(endpoint.host.clone()))
-        .with_port(i32::from(endpoint.port))
-        .with_rack(broker.rack.clone().map(StrBytes::from_string))
+fn describe_broker<'a>(
+    (broker, endpoint): (&'a BrokerRegistration, &'a Endpoint),
+) -> BrokerMetadata<'a> {
+    BrokerMetadata {
+        id: broker.broker_id,
+        host: &endpoint.host,
+        port: endpoint.port,
+        rack: broker.rack.as_deref(),
+    }
 }
 
 /// Returns a requested topic if it exists and the client may describe it.
@@ -276,55 +266,24 @@ fn find_authorized<'a>(
     })
 }
 
-/// Builds the entry for a topic with an error. It has only the name or id from the request.
-fn failed_topic(wanted: &RequestedTopic, code: ErrorCode) -> MetadataResponseTopic {
-    let failed = MetadataResponseTopic::default().with_error_code(code.code());
+fn failed_topic(wanted: &RequestedTopic, code: ErrorCode) -> TopicMetadata<'_> {
     match wanted {
-        RequestedTopic::Name(name) => failed.with_name(Some(TopicName(name.clone()))),
-        RequestedTopic::Id(id) => failed.with_name(None).with_topic_id(uuid(*id)),
+        RequestedTopic::Name(name) => TopicMetadata::failed(code, Some(name.as_str()), None),
+        RequestedTopic::Id(id) => TopicMetadata::failed(code, None, Some(*id)),
     }
 }
 
-fn describe_topic(view: &ResponseInputs<'_>, topic: &TopicImage) -> MetadataResponseTopic {
-    let partitions = topic
-        .partitions()
-        .map(|(index, registration)| partition(view, index, registration))
-        .collect();
-    MetadataResponseTopic::default()
-        .with_name(Some(TopicName(StrBytes::from_string(topic.name().to_owned()))))
-        .with_topic_id(uuid(topic.topic_id()))
-        .with_is_internal(is_internal_topic(topic.name()))
-        .with_partitions(partitions)
-}
-
-fn partition(
-    view: &ResponseInputs<'_>,
-    index: i32,
-    registration: &PartitionRegistration,
-) -> MetadataResponsePartition {
-    let state = PartitionState::of(view.image, &view.reachable, registration);
-    let names_all = view.version > REACHABLE_REPLICAS_UNTIL;
-    let named = |ids: &[BrokerId]| {
-        let named = ids.iter().filter(|id| names_all || view.reachable.has(**id));
-        named.map(|id| WireBrokerId(id.0)).collect()
-    };
-    let code = match state.code {
-        ErrorCode::ListenerNotFound if view.version < LISTENER_NOT_FOUND_FROM => {
+/// Returns a partition's error code in this version.
+fn error_code_in(version: i16, partition: &PartitionMetadata<'_>) -> ErrorCode {
+    match partition.error_code {
+        ErrorCode::ListenerNotFound if version < LISTENER_NOT_FOUND_FROM => {
             ErrorCode::LeaderNotAvailable
         }
-        ErrorCode::None if !names_all && !state.offline.is_empty() => {
+        ErrorCode::None if version <= OMITS_OFFLINE_UNTIL && !partition.offline.is_empty() => {
             ErrorCode::ReplicaNotAvailable
         }
         code => code,
-    };
-    MetadataResponsePartition::default()
-        .with_error_code(code.code())
-        .with_partition_index(index)
-        .with_leader_id(state.leader)
-        .with_leader_epoch(registration.leader_epoch.0)
-        .with_replica_nodes(named(&registration.replicas))
-        .with_isr_nodes(named(&registration.isr))
-        .with_offline_replicas(state.offline)
+    }
 }
 
 /// Returns whether a topic name has 1 to 249 letters, digits, dots, underscores and dashes, and is
@@ -335,10 +294,6 @@ pub(crate) fn is_valid_name(name: &str) -> bool {
         && name.chars().all(is_valid_char)
         && name != "."
         && name != ".."
-}
-
-fn code_of(topic: &MetadataResponseTopic) -> ErrorCode {
-    ErrorCode::from_wire(topic.error_code).expect("the topic's error code must be known")
 }
 
 pub(crate) fn uuid(id: Uuid) -> uuid::Uuid {

@@ -6,22 +6,23 @@ use bytes::Bytes;
 use kafka_protocol::{
     messages::{
         AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse,
-        DescribeUserScramCredentialsRequest, DescribeUserScramCredentialsResponse,
+        DescribeUserScramCredentialsRequest,
         alter_user_scram_credentials_request::{ScramCredentialDeletion, ScramCredentialUpsertion},
         alter_user_scram_credentials_response::AlterUserScramCredentialsResult,
-        describe_user_scram_credentials_response::{
-            CredentialInfo, DescribeUserScramCredentialsResult,
-        },
     },
     protocol::StrBytes,
 };
 use tidelog_metadata::{AlterScramCredential, ControllerError, ScramChange};
 use tidelog_net::request_handler_trait::Handled;
-use tidelog_protocol::{RequestError, request, user_import};
+use tidelog_protocol::{
+    RequestError, request,
+    security_responses::{ScramUser, describe_scram_users},
+    user_import,
+};
 use tidelog_security::sasl::scram::derive_credential;
 use tidelog_types::{
     ErrorCode,
-    scram_credential::{ScramCredential, ScramMechanism},
+    scram_credential::{Iterations, ScramMechanism},
 };
 
 use crate::api::{
@@ -39,40 +40,35 @@ pub(crate) fn describe(
     let named = request.users.unwrap_or_default();
     context.check_items(named.len())?;
     let image = broker.image.load();
-    let info = |mechanism: ScramMechanism, credential: &ScramCredential| {
-        let iterations = credential.iterations.cast_signed();
-        CredentialInfo::default().with_mechanism(mechanism.code()).with_iterations(iterations)
-    };
-    let describe = |user: &str, mentions: usize, infos: Vec<CredentialInfo>| {
-        let result = DescribeUserScramCredentialsResult::default()
-            .with_user(StrBytes::from_string(user.to_owned()));
-        let (code, text) = match (mentions, infos.is_empty()) {
-            (1, false) => return result.with_error_message(None).with_credential_infos(infos),
-            (1, true) => (ErrorCode::ResourceNotFound, "The user has no SCRAM credential."),
-            _ => (ErrorCode::DuplicateResource, "The request names the user twice."),
-        };
-        result
-            .with_error_code(context.error(&broker.metrics, code))
-            .with_error_message(Some(text.into()))
-    };
     let mut results = Vec::new();
     if named.is_empty() {
-        for of_user in Vec::from_iter(image.scram().iter()).chunk_by(|a, b| a.0 == b.0) {
-            let infos = of_user.iter().map(|(_, mechanism, keys)| info(*mechanism, keys));
-            results.push(describe(of_user[0].0, 1, infos.collect()));
-        }
+        let users = image.scram().users();
+        results.extend(users.map(|(name, iterations)| ScramUser {
+            name,
+            error_code: 0,
+            error_message: None,
+            iterations,
+        }));
     }
     let mut mentions: BTreeMap<&str, usize> = BTreeMap::new();
     named.iter().for_each(|user| *mentions.entry(user.name.as_str()).or_default() += 1);
-    for (user, mentions) in mentions {
-        let find = |mechanism| Some(info(mechanism, image.scram().credential(user, mechanism)?));
-        let infos = ScramMechanism::ALL.into_iter().filter_map(find);
-        results.push(describe(user, mentions, infos.collect()));
+    for (name, mentions) in mentions {
+        let (code, error_message, iterations) = match (mentions, image.scram().iterations(name)) {
+            (1, Some(iterations)) => (ErrorCode::None, None, iterations),
+            (1, None) => {
+                let text = "The user has no SCRAM credential.";
+                (ErrorCode::ResourceNotFound, Some(text), Iterations::default())
+            }
+            _ => {
+                let text = "The request names the user twice.";
+                (ErrorCode::DuplicateResource, Some(text), Iterations::default())
+            }
+        };
+        let error_code = context.error(&broker.metrics, code);
+        results.push(ScramUser { name, error_code, error_message, iterations });
     }
-    let response = DescribeUserScramCredentialsResponse::default()
-        .with_error_message(None)
-        .with_results(results);
-    Ok(context.respond(&broker.metrics, &response))
+    let encoded = describe_scram_users(&context.header, results);
+    Ok(context.respond_encoded(&broker.metrics, Ok(encoded)))
 }
 
 pub(crate) fn alter(

@@ -1,36 +1,59 @@
-//! A partition's leader and offline replicas, as Metadata responses report them.
+//! A topic's partitions with their leaders and offline replicas, as metadata responses report them.
+
+use std::ops::Range;
 
 use kafka_protocol::messages::BrokerId as WireBrokerId;
-use tidelog_metadata::{MetadataImage, record::PartitionRegistration};
+use tidelog_metadata::{
+    MetadataImage, image::TopicImage, is_internal_topic, record::PartitionRegistration,
+};
+use tidelog_protocol::metadata_responses::{PartitionMetadata, TopicMetadata};
 use tidelog_types::{BrokerId, ErrorCode};
 
 use super::reachable_brokers::ReachableBrokers;
 
-/// A partition's state as seen by a client on one listener.
-pub(crate) struct PartitionState {
-    /// The partition's error code, which is set if the leader is unreachable.
-    pub code: ErrorCode,
-    /// The leader, or -1 if there is none that the client can reach.
-    pub leader: WireBrokerId,
-    /// Replicas that the client cannot reach.
-    pub offline: Vec<WireBrokerId>,
+/// Describes a topic for a client on one listener, with those of these partitions that exist.
+pub(crate) fn describe_topic<'a>(
+    image: &MetadataImage,
+    reachable: &ReachableBrokers<'_>,
+    topic: &'a TopicImage,
+    indexes: Range<usize>,
+) -> TopicMetadata<'a> {
+    let partitions = topic.partitions().skip(indexes.start).take(indexes.len());
+    let partitions =
+        partitions.map(|(index, state)| describe_partition(image, reachable, index, state));
+    TopicMetadata {
+        error_code: ErrorCode::None,
+        name: Some(topic.name()),
+        topic_id: Some(topic.topic_id()),
+        is_internal: is_internal_topic(topic.name()),
+        partitions: partitions.collect(),
+        authorized_operations: None,
+    }
 }
 
-impl PartitionState {
-    pub fn of(
-        image: &MetadataImage,
-        reachable: &ReachableBrokers<'_>,
-        registration: &PartitionRegistration,
-    ) -> PartitionState {
-        let is_offline = |id: &&BrokerId| !reachable.has(**id);
-        let offline: Vec<_> = registration.replicas.iter().filter(is_offline).copied().collect();
-        let is_alive = |id| image.cluster().broker(id).is_some_and(|broker| !broker.fenced);
-        let (code, leader) = match registration.leader {
-            Some(id) if reachable.has(id) => (ErrorCode::None, id.0),
-            Some(id) if is_alive(id) => (ErrorCode::ListenerNotFound, -1),
-            Some(_) | None => (ErrorCode::LeaderNotAvailable, -1),
-        };
-        PartitionState { code, leader: WireBrokerId(leader), offline: wire_ids(&offline) }
+fn describe_partition<'a>(
+    image: &MetadataImage,
+    reachable: &ReachableBrokers<'_>,
+    index: i32,
+    registration: &'a PartitionRegistration,
+) -> PartitionMetadata<'a> {
+    let is_alive = |id| image.cluster().broker(id).is_some_and(|broker| !broker.fenced);
+    let (error_code, leader) = match registration.leader {
+        Some(id) if reachable.has(id) => (ErrorCode::None, Some(id)),
+        Some(id) if is_alive(id) => (ErrorCode::ListenerNotFound, None),
+        Some(_) | None => (ErrorCode::LeaderNotAvailable, None),
+    };
+    PartitionMetadata {
+        error_code,
+        index,
+        leader,
+        leader_epoch: registration.leader_epoch,
+        replicas: &registration.replicas,
+        isr: &registration.isr,
+        elr: &registration.elr,
+        // Kafka lists the last known ELR only while the partition has no leader.
+        last_known_elr: registration.leader.map_or(&registration.last_known_elr[..], |_| &[]),
+        offline: registration.replicas.iter().copied().filter(|id| !reachable.has(*id)).collect(),
     }
 }
 

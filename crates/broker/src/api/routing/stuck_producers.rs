@@ -8,9 +8,8 @@
 
 use std::time::{Duration, Instant};
 
-use kafka_protocol::messages::{BrokerId as WireBrokerId, MetadataResponse};
 use tidelog_base::lock;
-use tidelog_protocol::{TopicRef, produce::ProduceResponse};
+use tidelog_protocol::{TopicRef, metadata_responses::ClusterMetadata, produce::ProduceResponse};
 use tidelog_types::{ErrorCode, LeaderEpoch, TopicIdPartition};
 
 use super::{leader_hints::topic_of, silent_brokers::is_librdkafka};
@@ -72,20 +71,19 @@ pub(crate) fn on_produce(broker: &Broker, context: &RequestContext, response: &P
 pub(crate) fn hide_leaders(
     broker: &Broker,
     context: &RequestContext,
-    response: &mut MetadataResponse,
+    response: &mut ClusterMetadata<'_>,
 ) {
     let stuck = lock(&context.connection().state.misdirected).take_stuck();
     let image = broker.image.load();
     for id in stuck {
         let Some(stuck_topic) = image.topics().get_by_id(id.topic_id) else { continue };
         for topic in &mut response.topics {
-            if topic.name.as_ref().is_none_or(|name| name.as_str() != stuck_topic.name()) {
+            if topic.name != Some(stuck_topic.name()) {
                 continue;
             }
             let mut partitions = topic.partitions.iter_mut();
-            if let Some(partition) = partitions.find(|each| each.partition_index == id.partition) {
-                partition.leader_id = WireBrokerId(-1);
-                partition.error_code = ErrorCode::LeaderNotAvailable.code();
+            if let Some(partition) = partitions.find(|each| each.index == id.partition) {
+                partition.hide_leader();
             }
         }
     }
