@@ -5,7 +5,7 @@
 //! [`tidelog_protocol::extensions::group_lag`] has the arithmetic, which the commands share.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, HashMap},
     io, mem,
     ops::Range,
     sync::Arc,
@@ -60,9 +60,9 @@ pub(super) type Series = (Arc<str>, String, i32);
 
 /// Each series' first unread record, with the offset from which it was searched. It is cached while
 /// that offset is unchanged.
-pub(crate) type UnreadCache = BTreeMap<Series, (Offset, NextRecord)>;
+pub(crate) type UnreadCache = HashMap<Series, (Offset, NextRecord)>;
 
-type LogsByTopic = BTreeMap<Arc<str>, TopicLogs>;
+type LogsByTopic = HashMap<Arc<str>, TopicLogs>;
 
 /// The offsets of each of a topic's partitions, if its leader responds.
 #[derive(PartialEq, Eq)]
@@ -172,7 +172,7 @@ impl LagMeter {
             let positions = lags.iter().filter_map(|lag| lag.member_position(&cache)).collect();
             *lock(&self.metrics.stalled) = stalls.observe(positions, self.clock.elapsed());
             let in_use = lags.iter().filter(|lag| lag.reader != Reader::Absent);
-            let in_use = in_use.map(|lag| &*lag.series.0).collect();
+            let in_use = distinct(in_use.map(|lag| &*lag.series.0));
             let now_s = activity::now_ms() / 1000;
             lock(&self.metrics.lag_history).record(now_s, totals.clone(), &in_use);
             if let Some(offsets) = dormant {
@@ -192,7 +192,7 @@ impl LagMeter {
     async fn refresh(&self, measurement: &mut Measurement) -> bool {
         let Measurement { offsets, uncommitted, logs, lags } = measurement;
         let committed = offsets.iter().map(|it| it.topic.as_str());
-        let names = committed.chain(uncommitted.keys().map(|(_, topic)| topic.as_str())).collect();
+        let names = distinct(committed.chain(uncommitted.keys().map(|(_, topic)| topic.as_str())));
         let before = mem::replace(logs, self.query_topics(names).await);
         if *logs == before {
             return false;
@@ -228,7 +228,7 @@ impl LagMeter {
         lags: impl Iterator<Item = &Lag>,
         cache: &UnreadCache,
     ) -> UnreadCache {
-        let (mut found, mut searches) = (UnreadCache::new(), Vec::new());
+        let (mut found, mut searches) = (UnreadCache::with_capacity(cache.len()), Vec::new());
         for lag in lags.filter(|lag| lag.next() < lag.high_watermark) {
             let cached = cache.get(&lag.series).filter(|(next, record)| {
                 *next == lag.next() && record.offset <= lag.high_watermark
@@ -314,14 +314,18 @@ impl Measurement {
     fn totals(&self, cache: &UnreadCache) -> BTreeMap<GroupTopic, Backlog> {
         let committed = self.offsets.iter().map(|it| (&it.group_id, &it.topic));
         let keys = committed.chain(self.uncommitted.keys().map(|(group, topic)| (group, topic)));
-        let mut by_topic = BTreeMap::from_iter(keys.map(|key| (key, Vec::new())));
+        let mut by_topic: HashMap<_, Vec<&Lag>> = HashMap::new();
+        for key in keys {
+            by_topic.entry(key).or_default();
+        }
         for lag @ Lag { series: (group_id, topic, _), .. } in &self.lags {
             by_topic.entry((group_id, topic)).or_default().push(lag);
         }
-        let with_records = BTreeMap::from_iter(self.logs.iter().map(|(name, topic)| {
+        let with_records = self.logs.iter().map(|(name, topic)| {
             let logs = topic.partitions.iter().map(|log| log.map(range_of));
             (&**name, logs.filter(|log| may_have_records(log.as_ref())).count())
-        }));
+        });
+        let with_records: HashMap<&str, usize> = with_records.collect();
         let totals = by_topic.into_iter().map(|((group_id, topic), lags)| {
             let partitions = lags.into_iter().map(|lag| lag.progress(cache));
             let count = with_records.get(topic.as_str());
@@ -339,6 +343,13 @@ impl Measurement {
         }
         starts
     }
+}
+
+/// Collects names. Equal ones are usually adjacent, and then needn't be sorted.
+fn distinct<'a>(names: impl Iterator<Item = &'a str>) -> BTreeSet<&'a str> {
+    let mut names = Vec::from_iter(names);
+    names.dedup();
+    names.into_iter().collect()
 }
 
 fn range_of(log: LogOffsets) -> Range<i64> {

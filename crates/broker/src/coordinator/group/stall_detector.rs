@@ -7,7 +7,7 @@
 
 use std::{
     cmp::Reverse,
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeSet, HashMap},
     sync::Arc,
     time::Duration,
 };
@@ -33,7 +33,7 @@ pub(super) struct MemberPosition {
 
 /// What the earlier measurements have shown of each partition.
 #[derive(Default)]
-pub(super) struct StallDetector(BTreeMap<Series, PartitionProgress>);
+pub(super) struct StallDetector(HashMap<Series, PartitionProgress>);
 
 struct PartitionProgress {
     committed: Offset,
@@ -54,7 +54,8 @@ impl StallDetector {
     /// each topic, longest first.
     pub fn observe(&mut self, positions: Vec<MemberPosition>, now: Duration) -> Vec<StalledGroup> {
         let busy = self.busy_members(&positions);
-        let (previous, mut stalls) = (std::mem::take(&mut self.0), Vec::new());
+        let previous = std::mem::replace(&mut self.0, HashMap::with_capacity(positions.len()));
+        let mut stalls = Vec::new();
         for position in positions {
             let MemberPosition { series, member, committed, first_unread, .. } = position;
             let before = previous.get(&series);
@@ -80,9 +81,9 @@ impl StallDetector {
         stalls.retain(|stall| !is_way_back_group(&stall.group_id));
         stalls.sort_by_key(|stall| Reverse(stall.duration));
         let mut seen = BTreeSet::new();
-        stalls.retain(|stall| seen.insert((stall.group_id.clone(), stall.topic.clone())));
-        stalls.truncate(STALLS_MAX);
-        stalls
+        let is_longest =
+            |stall: &StalledGroup| seen.insert((stall.group_id.clone(), stall.topic.clone()));
+        stalls.into_iter().filter(is_longest).take(STALLS_MAX).collect()
     }
 
     /// Returns the members that have made progress in a backlog, each with its group id. Any of
