@@ -115,12 +115,17 @@ impl HoldReporter {
             GroupNotice::Rebalance(_) => return,
         };
         for of_group in positions.chunk_by(|a, b| a.group_id == b.group_id) {
-            let reports = Vec::from_iter(of_group.iter().filter_map(|it| {
-                let fact = HoldFact::Rewind(rewound_to(it)?);
-                self.replicas
-                    .is_held_for(it.id.topic_id, &it.group_id)
-                    .then_some(HoldReport { id: it.id, fact })
-            }));
+            let mut reports = Vec::new();
+            for of_topic in of_group.chunk_by(|a, b| a.id.topic_id == b.id.topic_id) {
+                let rewinds = of_topic.iter().filter_map(|it| {
+                    Some(HoldReport { id: it.id, fact: HoldFact::Rewind(rewound_to(it)?) })
+                });
+                let mut rewinds = rewinds.peekable();
+                let GroupPosition { group_id, id, .. } = &of_topic[0];
+                if rewinds.peek().is_some() && self.replicas.is_held_for(id.topic_id, group_id) {
+                    reports.extend(rewinds);
+                }
+            }
             if reports.is_empty() {
                 continue;
             }

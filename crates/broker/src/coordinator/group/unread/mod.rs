@@ -281,7 +281,10 @@ fn enqueue(queues: &mut TopicChanges, new: Observation) {
             || it.position != new.position
             || it.time > new.time
     });
-    changes.reserve_exact(1);
+    if changes.len() == changes.capacity() {
+        // Most queues get only one change.
+        changes.reserve_exact(if changes.len() < CHANGES_MAX { changes.len().max(1) } else { 1 });
+    }
     changes.insert(changes.partition_point(|it| it.time <= new.time), new);
     // The first stays, because only its commit may precede an unclean election.
     if changes.len() > CHANGES_MAX {
