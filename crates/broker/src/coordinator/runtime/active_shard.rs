@@ -170,6 +170,15 @@ impl<S: Shard> ActiveShard<S> {
         self.next_timer().into_iter().chain(self.retry_append_at).min()
     }
 
+    /// Returns whether only a request, new metadata or a timer can give the shard work.
+    pub fn is_idle(&self) -> bool {
+        self.is_reconciled
+            && self.in_flight.is_empty()
+            && self.pending.is_empty()
+            && self.old_reminders.is_empty()
+            && self.retry_append_at.is_none()
+    }
+
     /// Returns whether the shard rejects new work until its log has caught up.
     pub fn is_full(&self) -> bool {
         self.exceeds_limits(1)

@@ -132,10 +132,14 @@ fn poll_owned<S: Shard>(
 ) -> Poll<()> {
     let now = context.now();
     let mut has_progressed = false;
-    for shard in owned.values_mut().filter(|shard| shard.serving().is_some()) {
-        has_progressed |= shard.poll(now, task).is_ready();
+    let mut loading = Vec::new();
+    for (index, shard) in owned.iter_mut().filter(|(_, shard)| !shard.is_idle()) {
+        if shard.serving().is_some() {
+            has_progressed |= shard.poll(now, task).is_ready();
+        } else {
+            loading.push((index, shard));
+        }
     }
-    let mut loading = Vec::from_iter(owned.iter_mut().filter(|(_, it)| it.serving().is_none()));
     loading.sort_by_key(|(index, _)| **index < *next_load);
     for (index, shard) in loading {
         if shard.poll(now, task).is_ready() {

@@ -41,6 +41,15 @@ pub(crate) struct OwnedShard<S: Shard> {
     delayed: ShardRequests<S::Request, S::Response>,
     /// What a failed shard passes on to its reload. See [`Shard::events_for_reload`].
     retained: Vec<S::Event>,
+    /// Set while the shard serves and has no work. Whatever may change the shard clears it first.
+    idle: Option<IdleShard>,
+}
+
+/// What each turn of the loop needs of an idle shard, whose own memory it then leaves unread.
+#[derive(Clone, Copy)]
+struct IdleShard {
+    next_deadline: Option<Duration>,
+    memory_bytes: usize,
 }
 
 /// A partition of the internal topic that this broker leads.
@@ -66,8 +75,14 @@ impl<S: Shard> OwnedShard<S> {
     ) -> OwnedShard<S> {
         let now = context.now();
         let phase = Phase::Loading { loader, started_at: now.elapsed };
-        let mut owned =
-            OwnedShard { context, led, phase, delayed: Vec::new(), retained: Vec::new() };
+        let mut owned = OwnedShard {
+            context,
+            led,
+            phase,
+            delayed: Vec::new(),
+            retained: Vec::new(),
+            idle: None,
+        };
         owned.serve_if_loaded();
         owned
     }
@@ -80,7 +95,7 @@ impl<S: Shard> OwnedShard<S> {
     /// Applies a metadata change within the shard's leader epoch.
     pub fn on_metadata(&mut self, batch_bytes_max: usize, needs_reconcile: bool) {
         self.led.batch_bytes_max = batch_bytes_max;
-        if let Phase::Serving(serving) = &mut self.phase {
+        if let Some(serving) = self.serving_mut() {
             serving.on_metadata(batch_bytes_max);
             if needs_reconcile {
                 serving.require_reconcile();
@@ -98,6 +113,7 @@ impl<S: Shard> OwnedShard<S> {
 
     /// As [`OwnedShard::serving`], for a change.
     pub fn serving_mut(&mut self) -> Option<&mut ActiveShard<S>> {
+        self.idle = None;
         match &mut self.phase {
             Phase::Serving(serving) => Some(serving),
             Phase::Loading { .. } | Phase::Failed { .. } => None,
@@ -106,6 +122,9 @@ impl<S: Shard> OwnedShard<S> {
 
     /// Returns the shard's estimated memory use.
     pub fn memory_bytes(&self) -> usize {
+        if let Some(idle) = self.idle {
+            return idle.memory_bytes;
+        }
         match &self.phase {
             Phase::Loading { loader, .. } => loader.memory_bytes(),
             Phase::Serving(serving) => serving.shard().memory_bytes(),
@@ -115,6 +134,9 @@ impl<S: Shard> OwnedShard<S> {
 
     /// Returns the time at which the shard next needs a turn of the loop.
     pub fn next_deadline(&self) -> Option<Duration> {
+        if let Some(idle) = self.idle {
+            return idle.next_deadline;
+        }
         match &self.phase {
             Phase::Loading { started_at, .. } => {
                 (!self.delayed.is_empty()).then_some(*started_at + LOAD_WAIT_MAX)
@@ -136,7 +158,7 @@ impl<S: Shard> OwnedShard<S> {
         while self.serving().is_some_and(ActiveShard::is_full)
             && self.poll(now, &mut Context::from_waker(Waker::noop())).is_ready()
         {}
-        if let Phase::Serving(serving) = &mut self.phase {
+        if let Some(serving) = self.serving_mut() {
             serving.handle(request, now, memory);
         } else if self.delays_requests(now) && self.delayed.len() < DELAYED_MAX {
             self.delayed.push(request);
@@ -145,16 +167,35 @@ impl<S: Shard> OwnedShard<S> {
         }
     }
 
+    /// Returns whether [`OwnedShard::poll`] has nothing to do.
+    pub fn is_idle(&self) -> bool {
+        self.idle.is_some()
+    }
+
     /// Takes the delayed requests if the load has ended or takes too long. The caller must handle
     /// them before any newer request.
     pub fn take_delayed(&mut self, now: Now) -> ShardRequests<S::Request, S::Response> {
-        if self.delays_requests(now) { Vec::new() } else { mem::take(&mut self.delayed) }
+        if self.delayed.is_empty() || self.delays_requests(now) {
+            return Vec::new();
+        }
+        mem::take(&mut self.delayed)
     }
 
     /// Runs the timers that are overdue by `grace`, or starts a reload that is due.
     pub fn advance(&mut self, now: Now, grace: Duration) {
+        if let Some(idle) = self.idle
+            && idle.next_deadline.is_none_or(|deadline| deadline > now.elapsed)
+        {
+            return;
+        }
         match &mut self.phase {
-            Phase::Serving(serving) => serving.advance(now, grace),
+            Phase::Serving(serving) => {
+                serving.advance(now, grace);
+                self.idle = serving.is_idle().then(|| IdleShard {
+                    next_deadline: serving.next_deadline(),
+                    memory_bytes: serving.shard().memory_bytes(),
+                });
+            }
             Phase::Failed { retry_at } if *retry_at <= now.elapsed => {
                 let context = Arc::clone(&self.context);
                 let partition = Arc::clone(&self.led.partition);
@@ -167,6 +208,7 @@ impl<S: Shard> OwnedShard<S> {
 
     /// Continues the shard's load or its appends. Returns `Ready` if it made progress.
     pub fn poll(&mut self, now: Now, task: &mut Context<'_>) -> Poll<()> {
+        self.idle = None;
         match &mut self.phase {
             Phase::Loading { loader, .. } => match ready!(loader.poll(CHUNK_BYTES, task)) {
                 Ok(()) => self.serve_if_loaded(),
