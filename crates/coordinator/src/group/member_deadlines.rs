@@ -29,6 +29,10 @@ impl MemberDeadlines {
         self.ordered.get_min().map(|(deadline, _)| *deadline)
     }
 
+    pub(crate) fn has(&self, member_id: &str) -> bool {
+        self.timeouts.contains_key(member_id)
+    }
+
     /// Returns the end of a member's rebalance timeout, if that is running.
     pub(crate) fn rebalance(&self, member_id: &str) -> Option<Duration> {
         self.timeouts.get(member_id)?.rebalance
@@ -52,7 +56,11 @@ impl MemberDeadlines {
         let earliest = |it: MemberTimeouts| {
             (it.session.min(it.rebalance.unwrap_or(Duration::MAX)), member_id.clone())
         };
-        if let Some(before) = set(&mut self.timeouts, member_id, &timeouts) {
+        let before = set(&mut self.timeouts, member_id, &timeouts);
+        if before == timeouts {
+            return;
+        }
+        if let Some(before) = before {
             assert!(
                 self.ordered.remove(&earliest(before)).is_some(),
                 "a group member's timeout is missing from the timeout index"

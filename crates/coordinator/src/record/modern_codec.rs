@@ -46,6 +46,9 @@ const KEYS: [(i16, GroupKind, RecordType); 12] = [
     (1000, Share, RecordType::ShareState),
 ];
 
+/// The size that most keys and values stay within.
+const RECORD_PART_BYTES: usize = 128;
+
 /// Kafka's member states.
 const STABLE: i8 = 0;
 const UNREVOKED_PARTITIONS: i8 = 1;
@@ -73,7 +76,7 @@ pub(super) fn encode(
         R::ShareState(_, value) => (T::ShareState, None, encode_value(kind, value)),
     };
     let row = KEYS.iter().find(|row| (row.1, row.2) == (kind, record_type));
-    let mut key = BytesMut::new();
+    let mut key = BytesMut::with_capacity(RECORD_PART_BYTES);
     let mut out = Writer::non_flexible(&mut key);
     out.raw(&row.expect("a group's record type must match the group's type").0.to_be_bytes());
     out.string(group_id);
@@ -113,8 +116,10 @@ pub(super) fn decode(
 }
 
 pub(super) fn encode_value<V: Value>(kind: GroupKind, value: &Option<V>) -> Option<Bytes> {
-    let mut bytes = BytesMut::zeroed(2);
-    value.as_ref()?.write(kind, &mut Writer::new(&mut bytes, true));
+    let value = value.as_ref()?;
+    let mut bytes = BytesMut::with_capacity(RECORD_PART_BYTES);
+    bytes.extend_from_slice(&[0; 2]); // the version
+    value.write(kind, &mut Writer::new(&mut bytes, true));
     Some(bytes.freeze())
 }
 

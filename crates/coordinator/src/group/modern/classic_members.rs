@@ -73,7 +73,7 @@ impl ModernPlanner<'_> {
         };
         self.update_target(RebalanceCause::TopicsChanged);
         let must_rejoin = self.group.must_rejoin(&member_id);
-        let is_overdue = self.group.deadlines.rebalance(&member_id).is_some();
+        let is_overdue = self.rebalance_deadline(&member_id).is_some();
         self.renew_session(&member_id, must_rejoin || is_overdue);
         if must_rejoin { ErrorCode::RebalanceInProgress } else { ErrorCode::None }
     }

@@ -1,6 +1,7 @@
 //! Builds a plan for one modern group on a copy of it: adds, replaces and removes members, and runs
 //! their timeouts.
 
+use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use super::{ModernChange, ModernGroup};
 use crate::cluster_metadata::ClusterMetadata;
 use crate::group::group_change_planner::PlanBuilder;
 use crate::group::member::from_ms;
-use crate::group::member_deadlines::{MemberTimeouts, millis};
+use crate::group::member_deadlines::{MemberDeadlines, MemberTimeouts, millis};
 use crate::modern_request::{GroupError, GroupKind};
 use crate::rebalance_member::RebalanceMember;
 use crate::record::GroupRecord;
@@ -23,7 +24,10 @@ pub(crate) struct ModernPlanner<'a> {
     /// Collects the plan, and holds the classic group of the same id for conversions.
     pub(crate) base: PlanBuilder<'a>,
     pub(super) metadata: &'a dyn ClusterMetadata,
+    /// The copy. Its timeouts are only those that this plan sets.
     pub(super) group: ModernGroup,
+    /// The timeouts from before the plan. A heartbeat only reads them, so it copies no node.
+    earlier_deadlines: MemberDeadlines,
     pub(super) timing: GroupTiming,
     initial_bytes: usize,
 }
@@ -39,7 +43,7 @@ impl<'a> ModernPlanner<'a> {
     pub(crate) fn new(
         base: PlanBuilder<'a>,
         metadata: &'a dyn ClusterMetadata,
-        group: ModernGroup,
+        mut group: ModernGroup,
     ) -> ModernPlanner<'a> {
         let config = metadata.group_config(&base.group_id);
         let milliseconds = match group.kind {
@@ -56,7 +60,9 @@ impl<'a> ModernPlanner<'a> {
         };
         let [session_timeout, heartbeat_interval, assignment_interval] = milliseconds.map(millis);
         let timing = GroupTiming { session_timeout, heartbeat_interval, assignment_interval };
-        ModernPlanner { base, metadata, timing, initial_bytes: group.memory_bytes(), group }
+        let earlier_deadlines = mem::take(&mut group.deadlines);
+        let initial_bytes = group.memory_bytes();
+        ModernPlanner { base, metadata, group, earlier_deadlines, timing, initial_bytes }
     }
 
     pub(crate) fn into_planned(self) -> Planned {
@@ -85,7 +91,7 @@ impl<'a> ModernPlanner<'a> {
 
     /// Removes up to `members_max` members whose timeouts have expired.
     pub(crate) fn expire_members(&mut self, members_max: usize) {
-        let (expired, cause) = self.group.deadlines.expired(self.base.now.elapsed, members_max);
+        let (expired, cause) = self.earlier_deadlines.expired(self.base.now.elapsed, members_max);
         expired.iter().for_each(|member_id| self.remove_member(member_id));
         self.after_removals(cause);
     }
@@ -103,6 +109,7 @@ impl<'a> ModernPlanner<'a> {
                 self.base.note_stored_member(RebalanceMember::modern(member_id, member));
             } else if let Some(member) = self.group.members.get(member_id) {
                 self.base.note_removed_member(RebalanceMember::modern(member_id, member));
+                self.earlier_deadlines.set(member_id, None);
             }
         }
         self.group.replay(&record);
@@ -176,12 +183,20 @@ impl<'a> ModernPlanner<'a> {
         }
     }
 
+    /// Returns the end of a member's rebalance timeout, if that is running.
+    pub(super) fn rebalance_deadline(&self, member_id: &str) -> Option<Duration> {
+        match self.group.deadlines.has(member_id) {
+            true => self.group.deadlines.rebalance(member_id),
+            false => self.earlier_deadlines.rebalance(member_id),
+        }
+    }
+
     /// Restarts a member's session. Its rebalance timeout runs for as long as it `must_act`.
     pub(super) fn renew_session(&mut self, member_id: &Arc<str>, must_act: bool) {
         let member = &self.group.members[member_id];
         let own = member.classic.as_ref().map(|classic| from_ms(classic.session_timeout_ms));
         let session = self.base.after(own.unwrap_or(self.timing.session_timeout));
-        let running = self.group.deadlines.rebalance(member_id);
+        let running = self.rebalance_deadline(member_id);
         let rebalance = running.unwrap_or(self.base.after(from_ms(member.rebalance_timeout_ms)));
         let timeouts = MemberTimeouts { session, rebalance: must_act.then_some(rebalance) };
         self.change(ModernChange::Timeouts(member_id.clone(), timeouts));
