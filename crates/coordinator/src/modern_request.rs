@@ -1,10 +1,11 @@
 //! The requests and responses of consumer groups (KIP-848) and share groups (KIP-932), which Kafka
 //! calls modern groups.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{borrow::Cow, collections::BTreeSet, sync::Arc, time::Duration};
 
 use tidelog_types::{ErrorCode, LeaderEpoch, Offset, TopicId, TopicIdPartition};
 
+pub use crate::group::modern::describe::ModernGroupSnapshot;
 use crate::record::modern::{MemberSubscription, ResolvedPattern};
 
 /// The member epoch with which a member joins or rejoins.
@@ -79,34 +80,19 @@ pub struct HeartbeatResult {
     pub stale_pattern: Option<Arc<str>>,
 }
 
-/// A group's entry in a ConsumerGroupDescribe or ShareGroupDescribe response.
+/// A member of a [`ModernGroupSnapshot`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DescribedModernGroup {
-    /// `Empty`, `Assigning`, `Reconciling` or `Stable`.
-    pub state: &'static str,
-    /// Rises whenever the members, their subscriptions or the topics change.
-    pub group_epoch: i32,
-    /// The group epoch for which the target assignment was computed.
-    pub assignment_epoch: i32,
-    /// The name of the group's assignor.
-    pub assignor: &'static str,
-    /// The group's members.
-    pub members: Vec<DescribedModernMember>,
-}
-
-/// A member of a [`DescribedModernGroup`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DescribedModernMember {
+pub struct DescribedModernMember<'a> {
     /// The member id.
-    pub member_id: Arc<str>,
+    pub member_id: &'a str,
     /// The member's epoch.
     pub member_epoch: i32,
     /// What the member has reported about itself.
-    pub subscription: Arc<MemberSubscription>,
+    pub subscription: &'a MemberSubscription,
     /// The partitions that the member owns, including those that it is revoking.
-    pub owned: Arc<Partitions>,
+    pub owned: Cow<'a, Partitions>,
     /// The partitions that the member will own.
-    pub target: Arc<Partitions>,
+    pub target: &'a Partitions,
 }
 
 /// An administrator's request for the offsets of a share group.

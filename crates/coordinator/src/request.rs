@@ -15,8 +15,9 @@ use tidelog_types::transaction_messages::{
 };
 use tidelog_types::{ErrorCode, LeaderEpoch, Offset, TopicId, TopicIdPartition, Uuid};
 
+pub use crate::group::classic::describe::ClassicGroupSnapshot;
 use crate::modern_request::{
-    DescribedModernGroup, GroupError, GroupKind, HeartbeatResult, MemberHeartbeat, ShareOffset,
+    GroupError, GroupKind, HeartbeatResult, MemberHeartbeat, ModernGroupSnapshot, ShareOffset,
     ShareOffsetsRequest,
 };
 use crate::record::ResetMark;
@@ -163,7 +164,7 @@ pub enum GroupResponse {
     List(Vec<ListedGroup>),
     /// The DescribeGroups response. `Err` is GROUP_ID_NOT_FOUND, which old API versions report as a
     /// group in state `Dead`.
-    Describe(Result<DescribedGroup, ErrorCode>),
+    Describe(Result<ClassicGroupSnapshot, ErrorCode>),
     /// What a named group has committed in one partition.
     Progress(GroupProgress),
     /// The DeleteGroups response's error code.
@@ -177,7 +178,7 @@ pub enum GroupResponse {
     /// The response to [`GroupRequest::ReportLogs`].
     LogsReported,
     /// The ConsumerGroupDescribe or ShareGroupDescribe response.
-    DescribeModern(Result<DescribedModernGroup, GroupError>),
+    DescribeModern(Result<ModernGroupSnapshot, GroupError>),
     /// The StreamsGroupHeartbeat response.
     StreamsHeartbeat(Result<StreamsHeartbeatResult, GroupError>),
     /// The StreamsGroupDescribe response.
@@ -516,7 +517,7 @@ pub struct ListGroups {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedGroup {
     /// The group id.
-    pub group_id: String,
+    pub group_id: Arc<str>,
     /// The protocol type. Empty for a group that only stores offsets.
     pub protocol_type: Cow<'static, str>,
     /// `Empty`, `PreparingRebalance`, `CompletingRebalance`, `Assigning`, `Reconciling`,
@@ -526,32 +527,19 @@ pub struct ListedGroup {
     pub group_type: &'static str,
 }
 
-/// A group's entry in a DescribeGroups response.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DescribedGroup {
-    /// `Empty`, `PreparingRebalance`, `CompletingRebalance`, `Stable` or `Dead`.
-    pub state: &'static str,
-    /// The protocol type. Empty for a group that only stores offsets.
-    pub protocol_type: Arc<str>,
-    /// The chosen assignor; empty unless the group is stable.
-    pub protocol_name: Arc<str>,
-    /// The group's members.
-    pub members: Vec<DescribedMember>,
-}
-
 /// A member's entry in a DescribeGroups response.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DescribedMember {
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DescribedMember<'a> {
     /// The member id.
-    pub member_id: Arc<str>,
+    pub member_id: &'a str,
     /// The instance id, if the member is static.
-    pub group_instance_id: Option<Arc<str>>,
+    pub group_instance_id: Option<&'a str>,
     /// The `client.id` with which the member joined.
-    pub client_id: Arc<str>,
+    pub client_id: &'a str,
     /// The client's address.
-    pub client_host: Arc<str>,
+    pub client_host: &'a str,
     /// The member's metadata for the selected protocol; empty unless the group is stable.
-    pub metadata: Bytes,
+    pub metadata: &'a [u8],
     /// The member's last assignment; empty while a new one is being computed or if it has none.
-    pub assignment: Bytes,
+    pub assignment: &'a [u8],
 }

@@ -33,7 +33,7 @@ use crate::group::classic::{
 };
 use crate::group::group_change_planner::{PlanBuilder, volatile};
 use crate::group::in_memory_change::GroupChange;
-use crate::group::modern::classic_partitions;
+use crate::group::modern::{ModernGroup, classic_partitions};
 use crate::group::{Group, offsets};
 use crate::memory_estimate::{GROUP_BYTES, MemoryGrowth};
 use crate::modern_request::GroupKind;
@@ -289,7 +289,7 @@ impl GroupShard {
             }
             GroupRequest::Describe { group_id } => {
                 let group = self.group(group_id).ok_or(ErrorCode::GroupIdNotFound);
-                self.respond(id, GroupResponse::Describe(group.map(Group::described)))
+                self.respond(id, GroupResponse::Describe(group.map(Group::snapshot)))
             }
             GroupRequest::Delete { group_id } => self.plan_delete(id, group_id, now),
             GroupRequest::MemberHeartbeat(kind, request) => {
@@ -304,8 +304,8 @@ impl GroupShard {
                 planned.with_reply(id, GroupResponse::PatternUpdated)
             }
             GroupRequest::DescribeModern(kind, group_id) => {
-                let described = self.find(*kind, group_id).map(|group| group.described());
-                self.respond(id, GroupResponse::DescribeModern(described))
+                let snapshot = self.find(*kind, group_id).map(ModernGroup::snapshot);
+                self.respond(id, GroupResponse::DescribeModern(snapshot))
             }
             GroupRequest::StreamsHeartbeat(request) => {
                 self.plan_streams_heartbeat(id, request, now)

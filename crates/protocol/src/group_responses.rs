@@ -1,4 +1,4 @@
-//! Encodes DescribeGroups and OffsetFetch responses from borrowed values.
+//! Encodes ListGroups, DescribeGroups and OffsetFetch responses from borrowed values.
 //!
 //! Lag exporters request thousands of groups or partitions at once. Building the kafka-protocol
 //! crate's types for them would take longer than all the rest of the request.
@@ -10,6 +10,11 @@ use crate::{
     header::RequestHeader,
     primitive_types::Writer as _,
 };
+
+/// The first versions of ListGroups with each of these fields (KIP-518, KIP-848).
+const LIST_THROTTLE_FROM: i16 = 1;
+const STATE_FROM: i16 = 4;
+const TYPE_FROM: i16 = 5;
 
 /// The first versions of DescribeGroups with each of these fields.
 const DESCRIBE_THROTTLE_FROM: i16 = 1;
@@ -30,6 +35,19 @@ pub const FETCH_TOPIC_IDS_FROM: i16 = 10;
 
 /// The size of a partition's fields in an OffsetFetch response, without the text of its metadata.
 const OFFSET_BYTES: usize = 20;
+
+/// A group in a ListGroups response.
+#[derive(Debug, Clone, Copy)]
+pub struct GroupListing<'a> {
+    /// The group id.
+    pub group_id: &'a str,
+    /// The protocol type, such as `consumer`.
+    pub protocol_type: &'a str,
+    /// Kafka's name for the group's state.
+    pub state: &'a str,
+    /// The group type, such as `classic`.
+    pub group_type: &'a str,
+}
 
 /// A group in a DescribeGroups response.
 #[derive(Debug, Clone, Default)]
@@ -104,6 +122,35 @@ pub struct PartitionOffset<'a> {
     pub metadata: &'a str,
     /// The error code, or 0.
     pub error_code: i16,
+}
+
+/// Encodes a ListGroups response.
+pub fn list_groups<'a>(
+    request: &RequestHeader,
+    error_code: i16,
+    groups: impl ExactSizeIterator<Item = GroupListing<'a>>,
+) -> Outgoing {
+    let version = request.api_version;
+    let flexible = request.api_key.is_flexible(version);
+    let mut frame = begin_frame(request.api_key, version, request.correlation_id, 0);
+    if version >= LIST_THROTTLE_FROM {
+        frame.put_int32(0);
+    }
+    frame.put_int16(error_code);
+    frame.put_count(flexible, Some(groups.len()));
+    for group in groups {
+        frame.put_string(flexible, Some(group.group_id));
+        frame.put_string(flexible, Some(group.protocol_type));
+        if version >= STATE_FROM {
+            frame.put_string(flexible, Some(group.state));
+        }
+        if version >= TYPE_FROM {
+            frame.put_string(flexible, Some(group.group_type));
+        }
+        frame.put_no_tagged_fields(flexible);
+    }
+    frame.put_no_tagged_fields(flexible);
+    Outgoing::from_frame(frame)
 }
 
 /// Encodes a DescribeGroups response.
@@ -204,8 +251,9 @@ fn put_topic(frame: &mut Vec<u8>, version: i16, flexible: bool, topic: &TopicOff
 mod tests {
     use kafka_protocol::{
         messages::{
-            DescribeGroupsResponse, GroupId, OffsetFetchResponse, TopicName,
+            DescribeGroupsResponse, GroupId, ListGroupsResponse, OffsetFetchResponse, TopicName,
             describe_groups_response::{DescribedGroup, DescribedGroupMember},
+            list_groups_response::ListedGroup,
             offset_fetch_response::{
                 OffsetFetchResponseGroup, OffsetFetchResponsePartition,
                 OffsetFetchResponsePartitions, OffsetFetchResponseTopic, OffsetFetchResponseTopics,
@@ -224,6 +272,31 @@ mod tests {
 
     fn text(text: &'static str) -> StrBytes {
         StrBytes::from_static_str(text)
+    }
+
+    #[test]
+    fn list_groups_is_encoded_as_by_the_codec() {
+        let group = GroupListing {
+            group_id: "group",
+            protocol_type: "consumer",
+            state: "Stable",
+            group_type: "classic",
+        };
+        for version in 0..=5 {
+            let listed = ListedGroup::default()
+                .with_group_id(GroupId(text("group")))
+                .with_protocol_type(text("consumer"))
+                .with_group_state(text(if version >= 4 { "Stable" } else { "" }))
+                .with_group_type(text(if version >= 5 { "classic" } else { "" }));
+            let expected =
+                ListGroupsResponse::default().with_error_code(14).with_groups(vec![listed]);
+            let header = header(ApiKey::ListGroups, version);
+            assert_eq!(
+                list_groups(&header, 14, [group].into_iter()).to_bytes(),
+                response::encode(&header, &expected).unwrap().to_bytes(),
+                "version {version}"
+            );
+        }
     }
 
     #[test]

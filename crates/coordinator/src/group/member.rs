@@ -112,9 +112,12 @@ impl Member {
     /// Returns the member's metadata for a protocol, or empty bytes if it does not support the
     /// protocol.
     pub(crate) fn metadata(&self, protocol_name: &str) -> Bytes {
-        let mut protocols = self.protocols.iter();
-        let found = protocols.find(|(name, _)| **name == *protocol_name);
-        found.map(|(_, metadata)| metadata.clone()).unwrap_or_default()
+        self.find_metadata(protocol_name).cloned().unwrap_or_default()
+    }
+
+    pub(crate) fn find_metadata(&self, protocol_name: &str) -> Option<&Bytes> {
+        let found = self.protocols.iter().find(|(name, _)| **name == *protocol_name);
+        found.map(|(_, metadata)| metadata)
     }
 
     /// Returns whether a record matches this member, ignoring the assignment.

@@ -112,4 +112,9 @@ impl CurrentAssignment {
     pub fn owned(&self) -> impl Iterator<Item = &TopicIdPartition> {
         self.assigned.keys().chain(self.revoking.keys())
     }
+
+    /// Returns whether the member has reached the target assignment of this epoch.
+    pub(crate) fn is_reconciled(&self, assignment_epoch: i32) -> bool {
+        self.epoch == assignment_epoch && self.revoking.is_empty() && !self.awaits_release
+    }
 }

@@ -126,7 +126,7 @@ impl GroupEntry {
     }
 
     /// Returns the group's ListGroups entry if it matches the request's state and type filters.
-    pub(super) fn listed(&self, group_id: &str, request: &ListGroups) -> Option<ListedGroup> {
+    pub(super) fn listed(&self, group_id: &Arc<str>, request: &ListGroups) -> Option<ListedGroup> {
         let (state, group_type) = (self.state(), self.group_type());
         let matches = |filter: &[String], value: &str| {
             filter.is_empty() || filter.iter().any(|filter| filter.eq_ignore_ascii_case(value))
@@ -137,7 +137,7 @@ impl GroupEntry {
                 Some("consumer") => "consumer".into(), // the usual one needs no copy
                 other => other.unwrap_or_default().to_owned().into(),
             };
-            ListedGroup { group_id: group_id.to_owned(), protocol_type, state, group_type }
+            ListedGroup { group_id: Arc::clone(group_id), protocol_type, state, group_type }
         })
     }
 

@@ -1,7 +1,8 @@
 //! Tests of ListGroups, DescribeGroups, DeleteGroups and the group summaries for metrics.
 
+use super::described::DescribedMember;
 use super::*;
-use crate::request::{DescribedMember, ListGroups, ListedGroup};
+use crate::request::{ListGroups, ListedGroup};
 
 fn delete(group_id: &str) -> GroupRequest {
     GroupRequest::Delete { group_id: group_id.into() }
@@ -71,6 +72,17 @@ fn the_protocol_and_metadata_are_described_only_when_stable() {
     assert_eq!((state, &*protocol_name), ("PreparingRebalance", ""));
     let still = members.iter().find(|member| member.member_id == agreeing.member_id);
     assert_eq!(still, Some(&DescribedMember { metadata: Bytes::new(), ..agreeing }));
+}
+
+#[test]
+fn a_description_keeps_the_members_that_leave_before_it_is_encoded() {
+    let mut test = GroupTest::new();
+    let members = test.stable(1);
+    let expected = test.describe();
+    let response = test.call(GroupRequest::Describe { group_id: GROUP.into() });
+    test.leave(&[(&members[0], None)]);
+    let GroupResponse::Describe(snapshot) = response else { panic!("{response:?}") };
+    assert_eq!(snapshot.map(DescribedGroup::from), expected);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 mod arbitrary_records;
 mod arbitrary_requests;
+mod described;
 mod heartbeat;
 mod join;
 mod leave;
@@ -26,8 +27,9 @@ use bytes::Bytes;
 use tidelog_types::transaction_messages::CoordinatorPosition;
 use tidelog_types::{ErrorCode, LeaderEpoch, Offset, TopicId, Uuid};
 
+use self::described::DescribedGroup;
 use crate::request::{
-    CommitOffsets, DescribedGroup, FetchOffsets, Heartbeat, JoinGroup, JoinGroupResult, LeaveGroup,
+    CommitOffsets, FetchOffsets, Heartbeat, JoinGroup, JoinGroupResult, LeaveGroup,
     LeaveGroupResult, LeavingMember, OffsetToCommit, SyncGroup, SyncGroupResult,
 };
 use crate::{
@@ -287,7 +289,7 @@ impl GroupTest {
 
     fn describe(&mut self) -> Result<DescribedGroup, ErrorCode> {
         match self.call(GroupRequest::Describe { group_id: GROUP.into() }) {
-            GroupResponse::Describe(described) => described,
+            GroupResponse::Describe(snapshot) => snapshot.map(DescribedGroup::from),
             other => panic!("not described: {other:?}"),
         }
     }

@@ -437,6 +437,8 @@ impl Model {
             let describe = GroupRequest::Describe { group_id: group.into() };
             let GroupResponse::Describe(live) = ask(&self.test.shard, &describe) else { panic!() };
             let GroupResponse::Describe(loaded) = ask(&loaded, &describe) else { panic!() };
+            let live = live.map(DescribedGroup::from);
+            let loaded = loaded.map(DescribedGroup::from);
             match &live {
                 Ok(described) if described.state == "Stable" => assert_eq!(loaded, live),
                 // A group with only pending members may have no record in the log.

@@ -60,9 +60,9 @@ fn group_result<'a>(
     match result {
         Ok(GroupResponse::Describe(Ok(described))) => GroupDescription {
             state: described.state,
-            protocol_type: &described.protocol_type,
-            protocol_name: &described.protocol_name,
-            members: described.members.iter().map(member).collect(),
+            protocol_type: described.protocol_type.as_deref().unwrap_or_default(),
+            protocol_name: described.protocol_name.as_deref().unwrap_or_default(),
+            members: described.members().map(member).collect(),
             ..group
         },
         Ok(GroupResponse::Describe(Err(code))) | Err(code) => {
@@ -92,13 +92,13 @@ fn with_error<'a>(
     group
 }
 
-fn member(described: &DescribedMember) -> MemberDescription<'_> {
+fn member(described: DescribedMember<'_>) -> MemberDescription<'_> {
     MemberDescription {
-        member_id: &described.member_id,
-        instance_id: described.group_instance_id.as_deref(),
-        client_id: &described.client_id,
-        client_host: &described.client_host,
-        metadata: &described.metadata,
-        assignment: &described.assignment,
+        member_id: described.member_id,
+        instance_id: described.group_instance_id,
+        client_id: described.client_id,
+        client_host: described.client_host,
+        metadata: described.metadata,
+        assignment: described.assignment,
     }
 }

@@ -1,37 +1,30 @@
 //! Handles ListGroups, which lists the groups that this broker coordinates.
 
-use std::{borrow::Cow, sync::Arc};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use kafka_protocol::{
-    messages::{
-        GroupId, ListGroupsRequest, ListGroupsResponse,
-        list_groups_response::ListedGroup as WireGroup,
-    },
-    protocol::StrBytes,
-};
+use kafka_protocol::messages::ListGroupsRequest;
 use tidelog_coordinator::{
     GroupRequest, GroupResponse,
     request::{ListGroups, ListedGroup},
 };
 use tidelog_net::request_handler_trait::Handled;
-use tidelog_protocol::{RequestError, request};
+use tidelog_protocol::{
+    Outgoing, RequestError,
+    group_responses::{self, GroupListing},
+    request,
+};
 use tidelog_types::{ErrorCode, acl::Resource};
 
 use crate::api::{
     broker::Broker,
-    handlers::group_api_helpers::{string, text, unexpected},
+    handlers::group_api_helpers::{string, unexpected},
     request_context::RequestContext,
     routing::{
         group_shard_routing::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
         offsets_topic,
     },
 };
-
-/// The first version that reports a group's state (KIP-518).
-const STATE_FROM: i16 = 4;
-/// The first version that reports a group's type (KIP-848).
-const TYPE_FROM: i16 = 5;
 
 pub(crate) fn handle(
     broker: &Arc<Broker>,
@@ -50,30 +43,22 @@ pub(crate) fn handle(
     let calls = calls.collect();
     let owner = Arc::clone(broker);
     Ok(call_shards(broker, context.user(), calls, Some(COMMIT_TIMEOUT), move |results| {
-        context.encode(&owner.metrics, &respond(&owner, &context, results))
+        Ok(context.finish(&owner.metrics, respond(&owner, &context, results)))
     }))
 }
 
-fn respond(
-    broker: &Broker,
-    context: &RequestContext,
-    results: Vec<ShardResult>,
-) -> ListGroupsResponse {
-    let response = ListGroupsResponse::default();
-    let groups: Result<Vec<Vec<ListedGroup>>, ErrorCode> =
+fn respond(broker: &Broker, context: &RequestContext, results: Vec<ShardResult>) -> Outgoing {
+    let by_shard: Result<Vec<Vec<ListedGroup>>, ErrorCode> =
         results.into_iter().map(listed).collect();
-    match groups {
-        Ok(groups) => {
-            let may_list_all = broker.may_list(context, Resource::CLUSTER);
-            let mut listed = Vec::with_capacity(groups.iter().map(Vec::len).sum());
-            let visible = groups.into_iter().flatten().filter(|group| {
-                may_list_all || broker.may_list(context, Resource::group(&group.group_id))
-            });
-            listed.extend(visible.map(|group| to_wire(context.version(), group)));
-            response.with_groups(listed)
-        }
-        Err(code) => response.with_error_code(context.error(&broker.metrics, code)),
+    let (error_code, by_shard) = match by_shard {
+        Ok(by_shard) => (0, by_shard),
+        Err(code) => (context.error(&broker.metrics, code), Vec::new()),
+    };
+    let mut groups = Vec::from_iter(by_shard.iter().flatten());
+    if error_code == 0 && !broker.may_list(context, Resource::CLUSTER) {
+        groups.retain(|group| broker.may_list(context, Resource::group(&group.group_id)));
     }
+    group_responses::list_groups(&context.header, error_code, groups.into_iter().map(listing))
 }
 
 /// Returns one shard's groups. A shard that another broker owns contributes none.
@@ -86,18 +71,11 @@ fn listed(result: ShardResult) -> Result<Vec<ListedGroup>, ErrorCode> {
     }
 }
 
-fn to_wire(version: i16, group: ListedGroup) -> WireGroup {
-    let since = |since: i16, word: &'static str| match version >= since {
-        true => StrBytes::from_static_str(word),
-        false => StrBytes::default(),
-    };
-    let protocol_type = match group.protocol_type {
-        Cow::Borrowed(name) => StrBytes::from_static_str(name),
-        Cow::Owned(name) => text(name),
-    };
-    WireGroup::default()
-        .with_group_id(GroupId(text(group.group_id)))
-        .with_protocol_type(protocol_type)
-        .with_group_state(since(STATE_FROM, group.state))
-        .with_group_type(since(TYPE_FROM, group.group_type))
+fn listing(group: &ListedGroup) -> GroupListing<'_> {
+    GroupListing {
+        group_id: &group.group_id,
+        protocol_type: &group.protocol_type,
+        state: group.state,
+        group_type: group.group_type,
+    }
 }

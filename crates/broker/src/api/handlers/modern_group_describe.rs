@@ -1,6 +1,6 @@
 //! Handles ConsumerGroupDescribe (KIP-848) and ShareGroupDescribe (KIP-932).
 
-use std::sync::Arc;
+use std::{ptr, sync::Arc};
 
 use bytes::Bytes;
 use kafka_protocol::messages::{ConsumerGroupDescribeRequest, GroupId, ShareGroupDescribeRequest};
@@ -107,15 +107,15 @@ fn group<'a>(
         Ok(other) => return Err(unexpected(other).into()),
         Err(code) => return Err((*code).into()),
     };
-    let mut members = Vec::with_capacity(described.members.len());
-    for described in &described.members {
+    let mut members = Vec::new();
+    for described in described.members() {
         members.push(member(broker, context, image, described)?);
     }
     Ok(ModernGroupDescription {
-        state: described.state,
+        state: described.state(),
         group_epoch: described.group_epoch,
         assignment_epoch: described.assignment_epoch,
-        assignor: described.assignor,
+        assignor: described.assignor(),
         members,
         ..ModernGroupDescription::default()
     })
@@ -125,20 +125,20 @@ fn member<'a>(
     broker: &Broker,
     context: &RequestContext,
     image: &'a MetadataImage,
-    described: &'a DescribedModernMember,
+    described: DescribedModernMember<'a>,
 ) -> Result<ModernMemberDescription<'a>, ErrorCode> {
     let DescribedModernMember { member_id, member_epoch, subscription, owned, target } = described;
     Ok(ModernMemberDescription {
         member_id,
         instance_id: subscription.instance_id.as_deref(),
         rack_id: subscription.rack_id.as_deref(),
-        member_epoch: *member_epoch,
+        member_epoch,
         client_id: &subscription.client_id,
         client_host: &subscription.client_host,
         topics: &subscription.topics,
         pattern: subscription.pattern.as_deref().unwrap_or_default(),
-        assignment: assignment(broker, context, image, owned)?,
-        target: match Arc::ptr_eq(owned, target) {
+        assignment: assignment(broker, context, image, &owned)?,
+        target: match ptr::eq(&*owned, target) {
             true => None,
             false => Some(assignment(broker, context, image, target)?),
         },

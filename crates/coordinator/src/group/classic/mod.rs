@@ -1,6 +1,6 @@
 //! The classic group membership protocol: JoinGroup, SyncGroup, Heartbeat and LeaveGroup.
 
-mod describe;
+pub(crate) mod describe;
 mod heartbeat;
 mod join;
 mod leave;

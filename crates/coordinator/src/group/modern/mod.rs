@@ -5,7 +5,7 @@
 
 mod classic_members;
 mod consumer_protocol;
-mod describe;
+pub(crate) mod describe;
 mod heartbeat;
 mod migration;
 mod offset_validation;

@@ -46,9 +46,7 @@ impl ModernPlanner<'_> {
 impl ModernGroup {
     /// Returns whether a member has reached the target assignment.
     pub(super) fn is_reconciled(&self, current: &CurrentAssignment) -> bool {
-        current.epoch == self.assignment_epoch()
-            && current.revoking.is_empty()
-            && !current.awaits_release
+        current.is_reconciled(self.assignment_epoch())
     }
 
     /// Returns whether a member other than the one with `current` owns a partition.

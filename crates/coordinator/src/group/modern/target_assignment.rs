@@ -24,6 +24,8 @@ const PAUSE_PER_ITEM: Duration = Duration::from_micros(10);
 const TOPICS_PER_ITEM: usize = 16;
 /// The epoch of a new group's first assignment, as in Kafka.
 pub(crate) const FIRST_EPOCH: i32 = 2;
+/// The target of a member without a record of it.
+pub(super) static NO_PARTITIONS: Partitions = Partitions::new();
 
 impl ModernPlanner<'_> {
     /// Updates the group epoch, and runs the assignor if that is needed and due.
@@ -71,7 +73,7 @@ impl ModernPlanner<'_> {
             self.start_new_topics(&spec.topics);
             spec.topics.iter().for_each(|(id, count)| self.create_share_states(*id, *count));
         }
-        let targets = group.assignor().assign(&spec);
+        let targets = preferred_assignor(group.kind, group.members.values()).assign(&spec);
         assert_eq!(
             targets.len(),
             members.len(),
@@ -106,7 +108,6 @@ impl ModernPlanner<'_> {
         group: &'g ModernGroup,
         members: &[(&'g Arc<str>, &'g Arc<MemberSubscription>)],
     ) -> GroupSpec<'g> {
-        static NO_PARTITIONS: Partitions = Partitions::new();
         let mut topics: Vec<_> = self.subscribed_topics().collect();
         topics.sort_unstable();
         let index_of = |name: &Arc<str>| topics.binary_search(&self.metadata.topic(name)?).ok();
@@ -138,19 +139,6 @@ impl ModernPlanner<'_> {
 }
 
 impl ModernGroup {
-    /// Returns the assignor that most members name.
-    pub(super) fn assignor(&self) -> Assignor {
-        if self.kind == GroupKind::Share {
-            return Assignor::Simple;
-        }
-        let (mut range, mut uniform) = (0, 0);
-        for name in self.members.values().filter_map(|member| member.assignor.as_deref()) {
-            range += usize::from(name == Assignor::Range.name());
-            uniform += usize::from(name == Assignor::Uniform.name());
-        }
-        if range > uniform { Assignor::Range } else { Assignor::Uniform }
-    }
-
     /// Returns the topics that a member subscribes to, by name or by pattern.
     pub(super) fn topics_of<'a>(
         &'a self,
@@ -159,6 +147,22 @@ impl ModernGroup {
         let resolved = member.pattern.as_ref().and_then(|pattern| self.patterns.get(pattern));
         member.topics.iter().chain(resolved.into_iter().flat_map(|it| &it.topics))
     }
+}
+
+/// Returns the assignor that most members name.
+pub(super) fn preferred_assignor<'a>(
+    kind: GroupKind,
+    members: impl Iterator<Item = &'a Arc<MemberSubscription>>,
+) -> Assignor {
+    if kind == GroupKind::Share {
+        return Assignor::Simple;
+    }
+    let (mut range, mut uniform) = (0, 0);
+    for name in members.filter_map(|member| member.assignor.as_deref()) {
+        range += usize::from(name == Assignor::Range.name());
+        uniform += usize::from(name == Assignor::Uniform.name());
+    }
+    if range > uniform { Assignor::Range } else { Assignor::Uniform }
 }
 
 pub(crate) fn assignment_pause(items: usize) -> Duration {

@@ -11,11 +11,11 @@ mod share_groups;
 
 use tidelog_types::{TopicIdPartition, group_config::GroupConfig};
 
+use super::described::DescribedModernGroup;
 use super::*;
 use crate::ClusterMetadata;
 use crate::modern_request::{
-    DescribedModernGroup, GroupKind, HeartbeatResult, LEAVE_EPOCH, MemberHeartbeat, Partitions,
-    STATIC_LEAVE_EPOCH,
+    GroupKind, HeartbeatResult, LEAVE_EPOCH, MemberHeartbeat, Partitions, STATIC_LEAVE_EPOCH,
 };
 
 const TOPIC: &str = "orders";
@@ -141,7 +141,9 @@ impl GroupTest {
 
     fn consumer_group(&mut self) -> Option<DescribedModernGroup> {
         match self.call(GroupRequest::DescribeModern(GroupKind::Consumer, GROUP.into())) {
-            GroupResponse::DescribeModern(described) => described.ok(),
+            GroupResponse::DescribeModern(snapshot) => {
+                snapshot.ok().map(DescribedModernGroup::from)
+            }
             other => panic!("not described: {other:?}"),
         }
     }

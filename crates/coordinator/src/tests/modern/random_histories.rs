@@ -10,7 +10,7 @@ fn act(test: &mut GroupTest, action: u8, number: usize) {
     let members = test.consumer_group().map(|group| group.members).unwrap_or_default();
     let (name, known) = (format!("m{number}"), members.get(number));
     let (member_id, epoch) = known.map_or((&*name, 1), |it| (&*it.member_id, it.member_epoch));
-    let kept = known.map(|it| numbers(&(&*it.owned & &*it.target))).unwrap_or_default();
+    let kept = known.map(|it| numbers(&(&it.owned & &it.target))).unwrap_or_default();
     let instance_id = (number == 0).then(|| "instance".to_owned());
     match action {
         0 => drop(test.beat(full(&name, 0, &[]))),
@@ -32,7 +32,7 @@ fn act(test: &mut GroupTest, action: u8, number: usize) {
 /// Checks that no partition has two owners, and that a current target covers each partition once.
 fn check(test: &mut GroupTest) {
     let Some(group) = test.consumer_group().filter(|it| !it.members.is_empty()) else { return };
-    let owned: Vec<_> = group.members.iter().flat_map(|member| &*member.owned).copied().collect();
+    let owned: Vec<_> = group.members.iter().flat_map(|member| &member.owned).copied().collect();
     assert_eq!(Partitions::from_iter(owned.clone()).len(), owned.len(), "{group:?}");
     if group.assignment_epoch == group.group_epoch {
         let mut targets: Vec<_> = group.members.iter().flat_map(|it| numbers(&it.target)).collect();
