@@ -30,6 +30,7 @@ impl Partition {
     fn prefetch(&self) {
         // The poison flag is next to the lock, and can be read without taking that.
         black_box((self.shared.id.partition, self.shared.state.is_poisoned()));
+        self.greatest_timestamp.prefetch();
         self.log.prefetch();
     }
 }

@@ -128,7 +128,7 @@ pub(crate) async fn run_searches(
 ) {
     // With two rounds in flight, two processors share the work, and waits for the disk overlap.
     // The queues take turns, because the searches of one topic may cost much more than another's.
-    let queue_count = if searches.len() > ROUND_SEARCHES_MAX { 2 } else { 1 };
+    let queue_count = if searches.len() > FIRST_ROUND_SEARCHES { 2 } else { 1 };
     let mut queues = [VecDeque::new(), VecDeque::new()];
     let mut results = results.iter_mut().enumerate();
     for (number, (index, search)) in searches.into_iter().enumerate() {
@@ -217,14 +217,19 @@ impl Search {
             SearchTarget::MaxTimestamp => partition.log().intact_range(offsets.clone()),
             SearchTarget::AtOrAfter(_) => None,
         };
+        let known = intact_range.and_then(|range| partition.greatest_timestamp.get(&range));
+        let (from, before) = match known {
+            Some((searched_end, record)) => (searched_end, Some(record)),
+            None => (offsets.start, None),
+        };
         Search {
             partition: Arc::clone(partition),
             target,
-            from: offsets.start,
+            from,
             upper: offsets.end,
             new_leader_bound,
             batch_bytes_max: topic.settings.max_message_bytes as usize,
-            before: None,
+            before,
             is_remote: false,
             intact_range,
         }
@@ -232,8 +237,8 @@ impl Search {
 
     /// Returns the result if the partition knows it without a search.
     pub(crate) fn known_result(&self) -> Option<SearchResult> {
-        let record = self.partition.greatest_timestamp.get(self.intact_range.as_ref()?)?;
-        Some(self.check_bound(record))
+        let record = self.before?;
+        (self.from == self.upper).then(|| self.check_bound(record))
     }
 
     /// Runs the search to completion. Dropping the future cancels it.

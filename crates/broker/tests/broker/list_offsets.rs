@@ -122,7 +122,8 @@ fn the_max_timestamp_may_be_in_the_remaining_part_of_a_batch() {
 fn the_max_timestamp_follows_appends_and_is_the_same_when_requested_again() {
     let test = BrokerTest::new();
     test.create_topic("topic", 1, &[]);
-    for (after_ms, offset, greatest_ms) in [(10, 0, 10), (30, 1, 30), (20, 1, 30), (40, 3, 40)] {
+    let appends = [(10, 0, 10), (30, 1, 30), (20, 1, 30), (30, 1, 30), (40, 4, 40)];
+    for (after_ms, offset, greatest_ms) in appends {
         let mut builder = BatchBuilder::new(NOW_MS);
         builder.push(NOW_MS + after_ms, None, None);
         assert_eq!(produce(&test, "topic", builder.build()).0, 0);

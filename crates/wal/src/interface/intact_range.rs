@@ -34,12 +34,19 @@ impl Log {
 }
 
 impl IntactRange {
-    /// Returns whether this is the same range as `earlier`, has gained no record since, and still
-    /// has the record at `offset`. Compaction may have removed others.
+    /// Returns the offset after the range.
+    #[must_use]
+    pub fn end(&self) -> Offset {
+        self.end
+    }
+
+    /// Returns whether this range begins with `earlier`, which has gained no record since, and
+    /// still has the record at `offset`. Compaction may have removed others.
     #[must_use]
     pub fn still_has(&self, earlier: &IntactRange, offset: Offset) -> bool {
         // The cleaner raises `holes_below` before it removes a record.
-        (self.start, self.end) == (earlier.start, earlier.end)
+        self.start == earlier.start
+            && self.end >= earlier.end
             && self.replacement_count == earlier.replacement_count
             && offset >= self.holes_below
     }

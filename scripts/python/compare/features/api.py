@@ -128,7 +128,7 @@ def greatest_timestamp_of_last_batches(site: Site, topics: Topics) -> Trial:
 
 
 def after_write(site: Site, topics: Topics, search: Trial) -> Trial:
-    """Tidelog keeps a partition's greatest timestamp until its records change. So each trial first
+    """Tidelog searches only the records that are new since the last request. So each trial first
     writes an old record to every partition: the result stays the same, but needs a search."""
     write = produce(site, topics)
 
