@@ -111,6 +111,12 @@ enum ProduceOutcome {
     Rejected(Failure),
 }
 
+impl ProduceOutcome {
+    fn is_written(&self) -> bool {
+        matches!(self, ProduceOutcome::Written(_))
+    }
+}
+
 impl Writer {
     pub async fn new(
         cluster: Cluster,
@@ -195,8 +201,8 @@ impl Writer {
                 queue[*position].is_in_doubt = true;
             }
         }
-        let is_written = |outcome: &&ProduceOutcome| matches!(outcome, ProduceOutcome::Written(_));
-        let is_overtaken = outcomes.values().skip_while(is_written).any(|it| is_written(&it));
+        let mut from_first_failure = outcomes.values().skip_while(|outcome| outcome.is_written());
+        let is_overtaken = from_first_failure.any(ProduceOutcome::is_written);
         for outcome in outcomes.into_values() {
             let batch = queue.front_mut().expect("a sent batch must still be queued");
             match outcome {
@@ -236,11 +242,12 @@ impl Writer {
         None
     }
 
-    /// Sends the first batches of each partition, and waits for all responses.
+    /// Sends each partition's batches until one has trouble, and waits for all responses.
     async fn attempt(&mut self, queues: &Queues) -> Outcomes {
         let began = Instant::now();
         let mut outcomes = Outcomes::new();
         let mut in_flight = Vec::new();
+        let mut is_smooth = true;
         for (leader, partitions) in self.by_leader(queues) {
             let client = match self.connect(leader, partitions[0]).await {
                 Ok(client) => client,
@@ -250,52 +257,66 @@ impl Writer {
                 }
             };
             let leader = leader.expect("a client must be connected to a leader");
-            let mut requests = plan_requests(queues, &partitions, |it| self.in_flight_max(it));
+            let mut requests = plan_requests(queues, &partitions, |it| self.may_pipeline(it));
             requests.truncate(if self.is_pipelining { usize::MAX } else { 1 });
             let mut requests = requests.into_iter();
             let mut encoding = VecDeque::new();
-            loop {
+            let mut sent = VecDeque::<InFlightRequest>::new();
+            'requests: loop {
                 let next = requests.by_ref().take(self.encoding_max - encoding.len());
                 encoding.extend(next.map(|it| (self.encode(queues, &it.batches), it.batches)));
                 let Some((encoded, batches)) = encoding.pop_front() else { break };
+                let PlannedBatch { partition, position } = batches[0];
+                let must_precede =
+                    |it: &mut InFlightRequest| it.batches[0].position + IN_FLIGHT_MAX <= position;
+                while let Some(oldest) = sent.pop_front_if(must_precede) {
+                    if !self.receive(oldest, &mut outcomes, began).await {
+                        is_smooth = false;
+                        break 'requests;
+                    }
+                }
                 let encoded = encoded.await.expect("encoding must not panic");
                 // A batch that may be too large has a request of its own.
                 if let Err(failure) = self.check_size(encoded[0].1.len()).await {
-                    let PlannedBatch { partition, position } = batches[0];
                     let outcome = ProduceOutcome::TooLarge(failure);
                     outcomes.entry(partition).or_default().insert(position, outcome);
                     break;
                 }
                 let response = self.send(client.clone(), encoded);
-                in_flight.push(InFlightRequest {
-                    leader,
-                    client: client.clone(),
-                    batches,
-                    response,
-                });
+                let client = client.clone();
+                sent.push_back(InFlightRequest { leader, client, batches, response });
                 // The request's task queues it on the connection before the next one starts.
                 yield_now().await;
             }
+            in_flight.extend(sent);
         }
-        let mut is_throttled = false;
-        for InFlightRequest { leader, client, batches, response } in in_flight {
-            let response = response.await.expect("the request task must not panic");
-            // Any earlier, the delay could change the order of this attempt's requests.
-            let throttle_time_ms = response.as_ref().map_or(0, |it| it.throttle_time_ms);
-            client.throttle(throttle_time_ms);
-            is_throttled |= throttle_time_ms > 0;
-            let classified = self.classify_response(leader, &batches, &response);
-            for (PlannedBatch { partition, position }, outcome) in
-                batches.into_iter().zip(classified)
-            {
-                outcomes.entry(partition).or_default().insert(position, outcome);
-            }
+        for request in in_flight {
+            is_smooth &= self.receive(request, &mut outcomes, began).await;
         }
         let mut all = outcomes.values().flat_map(BTreeMap::values);
-        self.is_pipelining = all.all(|outcome| matches!(outcome, ProduceOutcome::Written(_)))
-            && !is_throttled
-            && began.elapsed() < FAST_ATTEMPT_MAX;
+        self.is_pipelining = is_smooth && all.all(ProduceOutcome::is_written);
         outcomes
+    }
+
+    /// Waits for a response, and stores its outcomes. Returns whether the attempt may go on: it is
+    /// fast, and the broker has written these batches without throttling.
+    async fn receive(
+        &mut self,
+        request: InFlightRequest,
+        outcomes: &mut Outcomes,
+        attempt_began: Instant,
+    ) -> bool {
+        let InFlightRequest { leader, client, batches, response } = request;
+        let response = response.await.expect("the request task must not panic");
+        // No request of this attempt follows the delay, which could change their order.
+        let throttle_time_ms = response.as_ref().map_or(0, |it| it.throttle_time_ms);
+        client.throttle(throttle_time_ms);
+        let classified = self.classify_response(leader, &batches, &response);
+        let is_written = classified.iter().all(ProduceOutcome::is_written);
+        for (PlannedBatch { partition, position }, outcome) in batches.into_iter().zip(classified) {
+            outcomes.entry(partition).or_default().insert(position, outcome);
+        }
+        is_written && throttle_time_ms <= 0 && attempt_began.elapsed() < FAST_ATTEMPT_MAX
     }
 
     fn by_leader(&self, queues: &Queues) -> BTreeMap<Option<BrokerId>, Vec<i32>> {
@@ -325,9 +346,9 @@ impl Writer {
 
     /// Only sequence numbers keep a batch from overtaking a rejected one, and Kafka accepts any
     /// number from a producer that it doesn't know yet, or has forgotten.
-    fn in_flight_max(&self, partition: i32) -> usize {
+    fn may_pipeline(&self, partition: i32) -> bool {
         let is_ordered = self.is_idempotent() && self.sequences.contains_key(&partition);
-        if is_ordered && !self.has_split && !self.may_be_forgotten { IN_FLIGHT_MAX } else { 1 }
+        is_ordered && !self.has_split && !self.may_be_forgotten
     }
 
     fn is_idempotent(&self) -> bool {
@@ -448,17 +469,17 @@ impl Writer {
     }
 }
 
-/// Packs the first batches of one leader's partitions into requests of about one batch's limit. A
-/// partition's batches are in successive requests.
+/// Packs the batches of one leader's partitions into requests of about one batch's limit. A
+/// request's batches have the same position in their queues, and the positions ascend.
 fn plan_requests(
     queues: &Queues,
     partitions: &[i32],
-    in_flight_max: impl Fn(i32) -> usize,
+    may_pipeline: impl Fn(i32) -> bool,
 ) -> Vec<PlannedRequest> {
     let mut requests = Vec::<PlannedRequest>::new();
-    for position in 0..IN_FLIGHT_MAX {
+    for position in 0..queues.values().map(VecDeque::len).max().unwrap_or(0) {
         let first = requests.len();
-        for &partition in partitions.iter().filter(|it| position < in_flight_max(**it)) {
+        for &partition in partitions.iter().filter(|it| position == 0 || may_pipeline(**it)) {
             let Some(batch) = queues[&partition].get(position) else { continue };
             let bytes_max = batch.bytes_max;
             if requests[first..].last().is_none_or(|it| it.bytes_max + bytes_max > BATCH_BYTES) {
@@ -555,12 +576,11 @@ mod tests {
         };
         let sizes: [&[usize]; 4] = [&[4, 1, 1], &[4, 1], &[20], &[1, 1]];
         let queues = (0..).zip(sizes.map(|sizes| sizes.iter().map(batch).collect())).collect();
-        let in_flight_max = |partition| if partition == 3 { 1 } else { 2 };
-        let requests = plan_requests(&queues, &[0, 1, 2, 3], in_flight_max);
+        let requests = plan_requests(&queues, &[0, 1, 2, 3], |partition| partition != 3);
         let planned = requests.iter().map(|request| {
             Vec::from_iter(request.batches.iter().map(|it| (it.partition, it.position)))
         });
-        let expected = [&[(0, 0), (1, 0)][..], &[(2, 0)], &[(3, 0)], &[(0, 1), (1, 1)]];
+        let expected = [&[(0, 0), (1, 0)][..], &[(2, 0)], &[(3, 0)], &[(0, 1), (1, 1)], &[(0, 2)]];
         assert_eq!(Vec::from_iter(planned), expected);
     }
 }

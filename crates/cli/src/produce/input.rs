@@ -30,7 +30,7 @@ use crate::connection_flags::for_this_cluster;
 const LINE_BYTES_MAX: usize = 100 << 20;
 /// The memory and the number of the chunks that are queued for the writer, which takes them all
 /// for one write. A larger record is queued alone.
-pub(super) const QUEUED_BYTES_MAX: usize = 6 << 20;
+pub(super) const QUEUED_BYTES_MAX: usize = 16 << 20;
 const QUEUED_CHUNKS_MAX: usize = 1024;
 const BUFFER_BYTES: usize = 128 << 10;
 

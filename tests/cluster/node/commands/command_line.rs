@@ -15,7 +15,7 @@ use kafka_protocol::messages::{
 };
 use rustix::process::{Pid, Signal, kill_process};
 use tidelog_tests::{
-    external_programs::{finish, tidelog},
+    external_programs::{PROGRAM_TIMEOUT, finish, tidelog, wait_until},
     groups::{await_coordinator, join_alone},
     node::{Node, Options},
     ports,
@@ -170,6 +170,37 @@ fn every_line_is_produced_once_although_the_node_is_killed() {
             node.kill();
             node.restart();
         }
+    }
+    drop(input);
+    let ended = producing.wait_with_output().expect("a child of ours");
+    assert!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr));
+    assert!(succeeds(&node, &["consume", "once"], "") == lines, "a line is missing or comes twice");
+}
+
+#[test]
+fn no_line_is_doubled_if_the_node_is_killed_while_more_than_five_batches_are_queued() {
+    const REQUESTS: &str = "tidelog_requests_total{api=\"Produce\"}";
+    let mut node = Node::start(Options::default().expect_torn_tails());
+    succeeds(&node, &["topic", "create", "once", "-p", "1"], "");
+    let mut producing = command(&node, &["produce", "once", "--timeout", "60s"]);
+    producing.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut producing = producing.spawn().expect("it starts");
+    let mut input = producing.stdin.take().expect("a pipe");
+    let mut lines = String::new();
+    for (life, requests) in [(0, 9.0), (1, 15.0), (2, 21.0)] {
+        let mut new_lines = String::new();
+        for line in 0..2_500 {
+            new_lines += &format!("life {life}, line {line:010000}\n");
+        }
+        thread::scope(|scope| {
+            scope.spawn(|| input.write_all(new_lines.as_bytes()).expect("it reads on"));
+            wait_until("more produce requests", PROGRAM_TIMEOUT, || {
+                node.metric(REQUESTS).is_ok_and(|count| count >= requests)
+            });
+            node.kill();
+            node.restart();
+        });
+        lines += &new_lines;
     }
     drop(input);
     let ended = producing.wait_with_output().expect("a child of ours");
