@@ -184,7 +184,8 @@ fn put_topics(frame: &mut Vec<u8>, layout: Layout, topics: &[TopicMetadata<'_>])
     frame.put_count(flexible, Some(topics.len()));
     for topic in topics {
         frame.put_int16(topic.error_code.code());
-        frame.put_string(flexible, topic.name);
+        // A name may be null only from version 12 on.
+        frame.put_string(flexible, topic.name.or((version < 12).then_some("")));
         if version >= 10 {
             frame.raw(&topic.topic_id.map_or([0; 16], |id| id.0));
         }
@@ -324,6 +325,17 @@ mod tests {
                 .with_cluster_authorized_operations(operations);
             let header = header(ApiKey::Metadata, version);
             assert_eq!(Ok(metadata(&header, &cluster)), encode(&header, &expected), "{version}");
+        }
+    }
+
+    #[test]
+    fn an_unknown_topic_id_has_a_null_name_only_where_the_schema_allows_it() {
+        let unknown = [TopicMetadata::failed(ErrorCode::UnknownTopicId, None, None)];
+        // The name's length plus one, or 0 for null, follows the count and the error code.
+        for (version, length) in [(11, 1), (12, 0)] {
+            let mut frame = Vec::new();
+            put_topics(&mut frame, Layout { version, flexible: true, has_elr: false }, &unknown);
+            assert_eq!(frame[3], length, "version {version}");
         }
     }
 

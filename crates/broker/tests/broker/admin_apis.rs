@@ -264,6 +264,7 @@ fn a_partitions_producers_are_described_until_they_expire() {
     let expected = vec![(1000, 0, 0, NOW_MS), (2000, 4, 2, NOW_MS)];
     assert_eq!(producers(&test, "topic"), (0, expected));
     assert_eq!(producers(&test, "none"), (3, vec![]));
+    assert_eq!(producers(&test, "no name"), (17, vec![]));
     test.advance_ms(86_400_000);
     assert_eq!(producers(&test, "topic"), (0, vec![]));
 }

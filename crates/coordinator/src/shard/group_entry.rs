@@ -129,7 +129,7 @@ impl GroupEntry {
     pub(super) fn listed(&self, group_id: &Arc<str>, request: &ListGroups) -> Option<ListedGroup> {
         let (state, group_type) = (self.state(), self.group_type());
         let matches = |filter: &[String], value: &str| {
-            filter.is_empty() || filter.iter().any(|filter| filter.eq_ignore_ascii_case(value))
+            filter.is_empty() || filter.iter().any(|word| word.trim().eq_ignore_ascii_case(value))
         };
         (matches(&request.states, state) && matches(&request.types, group_type)).then(|| {
             let protocol_type = match self.group.protocol_type.as_deref() {

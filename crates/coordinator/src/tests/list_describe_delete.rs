@@ -24,7 +24,7 @@ fn groups_are_listed_by_state_and_type() {
     let cases: [(&[&str], &[&str], Vec<ListedGroup>); 7] = [
         (&[], &[], vec![stable.clone(), simple.clone()]),
         (&["stable"], &[], vec![stable.clone()]),
-        (&["EMPTY", "Dead"], &[], vec![simple.clone()]),
+        (&[" EMPTY ", "Dead"], &[], vec![simple.clone()]),
         (&["no such state"], &[], vec![]),
         (&[], &["Classic"], vec![stable.clone(), simple]),
         (&[], &["consumer"], vec![]),

@@ -33,8 +33,8 @@ use tidelog_types::{
 
 use crate::{
     api::{
-        broker::Broker, pending_reply::DEFAULT_TIMEOUT, request_context::RequestContext,
-        routing::replica_selector,
+        broker::Broker, handlers::metadata::is_valid_name, pending_reply::DEFAULT_TIMEOUT,
+        request_context::RequestContext, routing::replica_selector,
     },
     partition::{
         Partition,
@@ -137,8 +137,10 @@ impl DescribeProducers {
             let name = requested.name.as_str();
             let allowed =
                 self.broker.require(&self.context, AclOperation::Read, Resource::topic(name));
-            let topic = allowed.and_then(|()| {
-                topics.named(name).map(Arc::as_ref).map_err(LookupError::error_code)
+            let topic = allowed.and_then(|()| match topics.named(name) {
+                Ok(topic) => Ok(topic.as_ref()),
+                Err(_) if !is_valid_name(name) => Err(ErrorCode::InvalidTopicException),
+                Err(error) => Err(error.error_code()),
             });
             for index in prefetching(topic.ok(), &requested.partition_indexes, |index| *index) {
                 let partition = topic.and_then(|topic| {
