@@ -29,8 +29,8 @@ const BANNED: &[(&str, &str)] = &[
 
 /// Exceptions to `BANNED`: a path prefix and the call that is allowed there.
 const ALLOWED: &[(&str, &str)] = &[
-    // The cache gets its bound right after creation, which avoids preallocating for it.
-    ("crates/wal/src/files/file_cache.rs", "LruCache::unbounded()"),
+    // The cache evicts at its own bound, which avoids preallocating for it.
+    ("crates/wal/src/files/scan_resistant_cache.rs", "LruCache::unbounded()"),
     // These caches have a bound in bytes, not in entries.
     ("crates/broker/src/remote_store/", "LruCache::unbounded()"),
     ("crates/base/src/duration.rs", "humantime::parse_duration"),
