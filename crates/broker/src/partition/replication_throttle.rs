@@ -66,11 +66,13 @@ impl Default for Throttle {
 }
 
 impl Throttle {
-    /// Sets the rate in bytes per second. `i64::MAX` means no limit.
+    /// Sets the rate in bytes per second. `i64::MAX` means no limit. A new rate ends the wait for
+    /// the bytes that were sent at the old one.
     pub fn set(&self, rate: i64) {
         let rate = if rate == i64::MAX { u64::MAX } else { rate.unsigned_abs().max(1) };
-        self.rate.store(rate, Ordering::Relaxed);
-        *lock(&self.free_at) = Duration::ZERO;
+        if self.rate.swap(rate, Ordering::Relaxed) != rate {
+            *lock(&self.free_at) = Duration::ZERO;
+        }
     }
 
     /// Returns when more bytes may be sent, or `None` if they may be sent now.
@@ -115,6 +117,7 @@ mod tests {
         assert_eq!(throttle.blocked_until(second), None, "there is no limit");
         throttle.set(1000);
         throttle.spend(3000, 10 * second); // one second's quota is available as a burst
+        throttle.set(1000); // another setting has changed
         assert_eq!(throttle.blocked_until(10 * second), Some(12 * second));
         assert_eq!(throttle.blocked_until(12 * second), None);
         throttle.set(i64::MAX);
