@@ -477,7 +477,7 @@ ROWS = [
     beside_kafka("ShareGroupHeartbeat, joins", partial(join_one_group, "Share", 10, 1),
                  is_bound_by_sync=True),
     beside_kafka("InitProducerId", init_producer_ids, is_bound_by_sync=True),
-    beside_kafka("DeleteRecords", delete_records, is_bound_by_sync=True),
+    beside_kafka("DeleteRecords", delete_records),
     beside_kafka("IncrementalAlterConfigs", alter_configs),
     beside_kafka("CreateAcls", partial(acl_life, "create")),
     beside_kafka("DeleteAcls", partial(acl_life, "delete")),
