@@ -166,7 +166,7 @@ class Scenario:
             produce sales <(echo '{{"item":{{"id":1}}}}')
             produce sales <(printf '\\0\\0\\0\\0\\11\\377') --value-schema none
             group config share share.auto.offset.reset=earliest
-            topic trim doomed --before 5 --force --yes
+            topic trim doomed --before 18 --force --yes
             backup create""",
         )
         self.nodes[3].start()
