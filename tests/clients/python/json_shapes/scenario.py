@@ -273,9 +273,11 @@ class Scenario:
             /schemas
             /schemas/sales-value
             /schemas/gone"""
-            + COMMON_PAGES
-            + COMMON_PAGES.replace(" /", " alice@/"),
+            + COMMON_PAGES,
         )
+        # Her pages show only the clients that were active just now.
+        self.first.run("tidelog topic describe orders $ALICE")
+        self.samples.settled(self.first, COMMON_PAGES.replace(" /", " alice@/"))
         self.first.run("tidelog topic policy unset --yes; tidelog cluster moves --cancel --yes")
 
     def previews(self) -> None:
