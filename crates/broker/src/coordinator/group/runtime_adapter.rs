@@ -216,6 +216,10 @@ impl Shard for GroupShard {
         matches!(request, GroupRequest::ResetOffsets(_))
     }
 
+    fn is_read(request: &GroupRequest) -> bool {
+        matches!(request, GroupRequest::Reads(_) | GroupRequest::List(_))
+    }
+
     fn finishes_work(request: &GroupRequest) -> bool {
         matches!(
             request,

@@ -2,7 +2,8 @@
 //!
 //! Requests are planned immediately, and their records are appended without waiting for earlier
 //! appends. Responses and effects wait until every record that their plan could have seen is on all
-//! in-sync replicas.
+//! in-sync replicas. Below the minimum ISR that wait has no end, so the parked responses fail, and
+//! a [`CommittedCopy`] serves the reads.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -22,6 +23,7 @@ use tidelog_wal::{Reservation, ReserveTicket};
 use super::{
     batch_accumulator::{BatchAccumulator, fit_one_batch, fits},
     command_queue::{ReplyTo, ShardRequest},
+    committed_copy::CommittedCopy,
     memory_limit::{Charge, MemoryBudget},
     shard_context::ShardContext,
     shard_loader::LoadedShard,
@@ -49,6 +51,8 @@ const ENCODE_BUFFER_BYTES_MAX: usize = 32 << 10;
 /// How long unplanned requests may postpone a due timer. One of them may be the heartbeat that
 /// cancels the timer.
 pub(super) const OVERDUE_MAX: Duration = Duration::from_secs(2);
+/// Clients retry this code in every coordinator API.
+const RETRY: ErrorCode = ErrorCode::CoordinatorNotAvailable;
 
 /// A failed write, after which the shard's state no longer matches its log. The shard is reloaded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -100,6 +104,8 @@ pub(crate) struct ActiveShard<S: Shard> {
     timers_paused_until: Duration,
     /// Whether the shard was checked for deleted topics since its load and since the last deletion.
     is_reconciled: bool,
+    /// Exists from the first read that uncommitted records block, until an append is committed.
+    committed_copy: Option<Box<CommittedCopy<S>>>,
 }
 
 struct InFlightAppend<S: Shard> {
@@ -148,6 +154,7 @@ impl<S: Shard> ActiveShard<S> {
             retry_append_at: None,
             timers_paused_until: Duration::ZERO,
             is_reconciled: false,
+            committed_copy: None,
         };
         active.run(active.shard.plan_loaded(now, active.position()), now);
         active
@@ -158,6 +165,9 @@ impl<S: Shard> ActiveShard<S> {
         self.shard.set_metadata(self.context.metadata.load_full());
         self.batch_bytes_max = batch_bytes_max;
         self.shard.set_batch_bytes_max(batch_bytes_max);
+        if self.has_uncommitted_records() && self.partition.is_under_min_isr() {
+            self.fail_parked_responses();
+        }
     }
 
     /// Returns the shard's state machine.
@@ -207,8 +217,6 @@ impl<S: Shard> ActiveShard<S> {
         now: Now,
         memory: &mut MemoryBudget,
     ) {
-        // Clients retry this code in every coordinator API.
-        const RETRY: ErrorCode = ErrorCode::CoordinatorNotAvailable;
         let finishes_work = S::finishes_work(request);
         let is_full = self.exceeds_limits(if finishes_work { FINISHING_FACTOR } else { 1 });
         let append_error = self.append_error().map(|error| error_codes::coordinator(&error));
@@ -216,7 +224,7 @@ impl<S: Shard> ActiveShard<S> {
         let blocked = append_error.filter(|_| self.has_uncommitted_records());
         if let Some(code) = blocked.or(is_full.then_some(RETRY)) {
             self.timers_paused_until = now.elapsed + OVERDUE_MAX;
-            return reply.respond(Err(code));
+            return reply.respond(self.read_committed(request, now, memory).ok_or(code));
         }
         if !self.is_reconciled && append_error.is_none() {
             self.reconcile(now);
@@ -284,7 +292,13 @@ impl<S: Shard> ActiveShard<S> {
     /// pending records.
     pub fn poll(&mut self, now: Now, task: &mut Context<'_>) -> Poll<Result<(), WriteFailure>> {
         if let Some(append) = self.in_flight.pop_front_if(|it| it.wait.poll(task).is_ready()) {
+            self.committed_copy = None;
             return Poll::Ready(self.complete(append));
+        }
+        if let Some(copy) = &mut self.committed_copy
+            && copy.poll(task).is_ready()
+        {
+            return Poll::Ready(Ok(()));
         }
         if !self.old_reminders.is_empty() && self.append_error().is_none() {
             while let Some(key) = self.old_reminders.pop_first() {
@@ -313,6 +327,50 @@ impl<S: Shard> ActiveShard<S> {
     /// Closes the shard: fails all waiting requests with `code`, and drops the parked effects.
     pub fn close(self, code: ErrorCode) {
         self.waiting.into_values().for_each(|reply| reply.respond(Err(code)));
+    }
+
+    /// Fails the requests whose responses wait for uncommitted records. The records and their
+    /// effects stay, so they still apply if the ISR recovers, as after a request's timeout.
+    fn fail_parked_responses(&mut self) {
+        let uncommitted = self.in_flight.iter_mut().filter(|append| !append.wait.is_complete());
+        let parked = uncommitted.map(|append| &mut append.outputs);
+        for outputs in parked.chain([&mut self.pending_outputs]) {
+            for (id, _) in outputs.replies.drain(..) {
+                if let Some(reply) = self.waiting.remove(&id) {
+                    reply.respond(Err(RETRY));
+                }
+            }
+        }
+    }
+
+    /// Serves a read below the minimum ISR from the committed copy, whose load it starts if
+    /// necessary. Returns `None` if the request must be rejected.
+    fn read_committed(
+        &mut self,
+        request: &S::Request,
+        now: Now,
+        memory: &MemoryBudget,
+    ) -> Option<S::Response> {
+        if !S::is_read(request) || self.append_error() != Some(AppendError::NotEnoughReplicas) {
+            return None;
+        }
+        let offsets = self.partition.offsets(self.leader_epoch).ok()?;
+        // An earlier leader may have acknowledged records above a stale high watermark.
+        if !offsets.is_high_watermark_current {
+            return None;
+        }
+        let offset = offsets.high_watermark;
+        let position = CoordinatorPosition { coordinator_epoch: self.leader_epoch, offset };
+        if self.committed_copy.as_ref().is_none_or(|copy| copy.position.offset != offset) {
+            // Copies aren't counted, because they must not evict groups. So all shards need room.
+            if memory.used_bytes > memory.bytes_max() / 2 {
+                return None;
+            }
+            let context = Arc::clone(&self.context);
+            let copy = CommittedCopy::new(context, Arc::clone(&self.partition), position);
+            self.committed_copy = Some(Box::new(copy));
+        }
+        self.committed_copy.as_mut()?.read(&self.context, request, now)
     }
 
     /// Drops the shard's state for deleted topics. Call this only while the log accepts appends.

@@ -7,6 +7,7 @@
 mod active_shard;
 mod batch_accumulator;
 pub(crate) mod command_queue;
+mod committed_copy;
 pub(crate) mod coordinator_thread;
 pub(crate) mod event_loop;
 pub(crate) mod memory_limit;

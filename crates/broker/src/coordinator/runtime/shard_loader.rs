@@ -50,7 +50,7 @@ pub(crate) enum LoadError {
 /// How far a loader replays its log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LoadTarget {
-    /// For a standby shard. Records above the high watermark may still be truncated.
+    /// For a standby shard or a committed copy. Later records may still be truncated.
     HighWatermark,
     /// For the leader. Only the coordinator appends, so the log doesn't grow during the load.
     LogEnd,
@@ -154,6 +154,11 @@ impl<S: Shard> ShardLoader<S> {
     /// Returns the estimated memory use of the shard.
     pub fn memory_bytes(&self) -> usize {
         self.shard.memory_bytes()
+    }
+
+    /// Returns the shard if it has replayed exactly the records below `offset`.
+    pub fn shard_at(&mut self, offset: Offset) -> Option<&mut S> {
+        (self.next == offset).then_some(&mut self.shard)
     }
 
     /// Returns the shard. The whole log must have been replayed.

@@ -132,6 +132,12 @@ pub(crate) trait Shard: Send + 'static {
         false
     }
 
+    /// Returns whether a request changes nothing and responds at once. A shard that has only
+    /// replayed the committed records may then serve it, without [`Shard::plan_loaded`].
+    fn is_read(_: &Self::Request) -> bool {
+        false
+    }
+
     /// Returns whether a request finishes work that was admitted earlier, as a marker does. New
     /// work must not starve it, so the limits that reject other requests leave room for it.
     fn finishes_work(request: &Self::Request) -> bool;

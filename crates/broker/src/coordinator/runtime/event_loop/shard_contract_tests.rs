@@ -481,12 +481,13 @@ fn below_the_minimum_isr_a_shard_rejects_writes_and_serves_only_committed_state(
     assert_eq!(test.call(1, &[record("a")]), Ok(Offset(0)));
 
     test.lead(0, &[ME, SILENT], 2);
-    let uncommitted = test.send(0, &[record("a")]);
+    let mut uncommitted = test.send(0, &[record("a")]);
     test.run();
     test.lead(0, &[ME], 2);
+    assert_eq!(uncommitted.try_recv(), REJECTED);
     assert_eq!(test.send(0, &[]).try_recv(), REJECTED);
     test.lead(0, &[ME], 1);
-    assert_eq!(test.wait(uncommitted), Ok(position(0, 0)));
+    test.run_until(|test| test.effects().contains(&(0, position(0, 0))));
     assert_eq!(test.context.metrics.lost.get(), 0);
 }
 

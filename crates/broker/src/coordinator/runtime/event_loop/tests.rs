@@ -6,7 +6,9 @@ use std::task::Waker;
 use prometheus::{Registry, core::Collector as _};
 use tidelog_coordinator::{
     GroupRequest, GroupResponse, GroupSettings, GroupShard,
-    request::{CommitOffsets, CommitTxnOffsets, JoinGroup, OffsetToCommit, Verification},
+    request::{
+        CommitOffsets, CommitTxnOffsets, FetchOffsets, JoinGroup, OffsetToCommit, Verification,
+    },
 };
 use tidelog_journal::env::mem::MemFileSystem;
 use tidelog_protocol::batch::builder::{BatchBuilder, marker_batch};
@@ -41,6 +43,8 @@ use crate::{
 };
 
 const ME: BrokerId = BrokerId(1);
+/// A replica that never fetches. While it is in the ISR, nothing is committed.
+const SILENT: BrokerId = BrokerId(2);
 const OFFSETS: &str = GroupShard::TOPIC;
 
 /// The timeout for any wait in a test.
@@ -153,6 +157,44 @@ impl ShardsTest {
         let partitions = vec![Role::Leader(led_in(leader_epoch))];
         let offsets = TopicSpec { partitions, ..topic(OFFSETS, 1) };
         self.replicas.apply(vec![offsets], &[], &mut |_| None);
+    }
+
+    /// Leads with this ISR and a minimum of two, and notifies the loop.
+    fn set_isr(&mut self, leader_epoch: i32, partition_epoch: i32, isr: &[BrokerId]) {
+        let leadership = Leadership {
+            partition_epoch: PartitionEpoch(partition_epoch),
+            isr: isr.to_vec(),
+            replicas: vec![ME, SILENT],
+            min_insync_replicas: 2,
+            ..led_in(leader_epoch)
+        };
+        let offsets = TopicSpec { partitions: vec![Role::Leader(leadership)], ..topic(OFFSETS, 1) };
+        self.replicas.apply(vec![offsets], &[], &mut |_| None);
+        self.shared.published(false);
+        self.shards.apply_metadata(&self.shared);
+    }
+
+    /// Fetches the group's offset as a client does, with retries.
+    fn fetch_offset(&mut self) -> Option<Offset> {
+        let fetch = GroupRequest::FetchOffsets(FetchOffsets {
+            group_id: "group".to_owned(),
+            member_id: None,
+            member_epoch: -1,
+            partitions: Some(vec![("topic".into(), 0)]),
+            require_stable: true,
+        });
+        let deadline = self.shards.context.now().elapsed + TIMEOUT;
+        loop {
+            match self.call(GroupRequest::Reads(vec![fetch.clone()])) {
+                Ok(GroupResponse::Reads(responses)) => match &responses[..] {
+                    [GroupResponse::FetchOffsets(Ok(fetched))] => return fetched[0].offset,
+                    other => panic!("the fetch got {other:?}"),
+                },
+                other => assert_eq!(other, Err(ErrorCode::CoordinatorNotAvailable)),
+            }
+            assert!(self.shards.context.now().elapsed < deadline, "the read is still rejected");
+            self.step();
+        }
     }
 
     /// Steps the loop until all planned records are committed.
@@ -406,6 +448,36 @@ fn a_broker_with_old_metadata_keeps_the_offsets_of_a_topic_that_it_does_not_know
     test.lead_in(2);
     test.apply_metadata();
     assert_eq!(test.offsets(), [("topic", 3)]);
+}
+
+#[test]
+fn below_the_minimum_isr_a_commit_in_flight_fails_at_once_and_reads_get_the_committed_offset() {
+    let mut test = ShardsTest::new();
+    test.commit("topic", 7);
+    test.run_until_idle();
+    test.set_isr(1, 1, &[ME, SILENT]);
+    test.run_until_idle();
+    let committed_end = test.partition.log().log_end_offset();
+    let mut response = test.commit_to("topic", Uuid([2; 16]), 8);
+    let partition = Arc::clone(&test.partition);
+    test.step_until("it is appended", |_| partition.log().log_end_offset() > committed_end);
+
+    test.set_isr(1, 2, &[ME]);
+    assert_eq!(response.try_recv(), Ok(Err(ErrorCode::CoordinatorNotAvailable)));
+    assert_eq!(test.fetch_offset(), Some(Offset(7)));
+
+    // The high watermark of a new leader may be below an acknowledged commit.
+    test.set_isr(2, 3, &[ME]);
+    test.step_until("the shard is loaded", |shards| shards.serving().count() == 1);
+    for _ in 0..10 {
+        let read = test.call(GroupRequest::Reads(Vec::new()));
+        assert_eq!(read, Err(ErrorCode::CoordinatorNotAvailable));
+        test.step();
+    }
+
+    test.lead_in(3);
+    test.apply_metadata();
+    assert_eq!(test.fetch_offset(), Some(Offset(8)));
 }
 
 #[test]
