@@ -730,6 +730,7 @@ fn wal_config(tail_bytes_max: u64) -> WalConfig {
         file_bytes: 64 << 10,
         first_file_bytes: 64 << 10,
         snapshot_interval_bytes: 16 << 10,
+        log_start_checkpoint_logs_min: 2,
         aborts_per_file: 6,
         reused_bytes_min: 4 << 10,
         early_bytes_min: 1 << 10,

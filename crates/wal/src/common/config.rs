@@ -65,6 +65,9 @@ pub struct WalConfig {
     pub snapshot_interval_bytes: u64,
     /// A combined snapshot is written once the spill has written this many times its cost.
     pub combined_snapshot_factor: u64,
+    /// If at least this many logs await a spill, their new log start offsets get a checkpoint of
+    /// their own before it.
+    pub log_start_checkpoint_logs_min: usize,
     /// The number of aborted transactions that a partition moves from memory to one file.
     pub aborts_per_file: usize,
     /// The bytes freed per step when deleting files; more if the backlog is large. A multiple of
@@ -114,6 +117,7 @@ impl WalConfig {
             index_interval_bytes: 4096,
             snapshot_interval_bytes: 64 << 20,
             combined_snapshot_factor: 32,
+            log_start_checkpoint_logs_min: 8,
             aborts_per_file: 4096,
             removal_bytes: 4 << 20,
             reused_bytes_min: 4 << 20,

@@ -453,6 +453,28 @@ impl LogState {
         self.own_snapshot_end() >= self.log_end || combined_end >= Some(self.log_end)
     }
 
+    /// Returns whether a snapshot has the producers of all records below the log start offset.
+    pub(crate) fn has_snapshot_of_start(&self) -> bool {
+        self.all_snapshots().any(|name| name.end_offset >= self.log_start)
+    }
+
+    /// Returns the entry in a combined snapshot, if no snapshot of the partition's own has the
+    /// producers of all records below the log start offset, but that entry does.
+    pub(crate) fn combined_snapshot_of_start(&self) -> Option<SnapshotName> {
+        let covers = |name: &SnapshotName| name.end_offset >= self.log_start;
+        let is_needed = self.log_start > Offset::ZERO && !self.snapshots.last().is_some_and(covers);
+        self.combined_snapshot.filter(|name| is_needed && covers(name))
+    }
+
+    /// Allows checkpoints to record the log start offset if a snapshot covers it (crash rule 10).
+    /// If only a combined snapshot does, the next spill writes one of the partition's own.
+    pub(crate) fn allow_covered_log_start(&mut self) {
+        if self.has_snapshot_of_start() {
+            self.allow_log_start(self.log_start);
+        }
+        self.is_snapshot_wanted |= self.combined_snapshot_of_start().is_some();
+    }
+
     /// Drops the snapshots that include records from `end` on (crash rule 7).
     pub(crate) fn drop_snapshots_above(&mut self, end: Offset) {
         self.snapshots.retain(|name| name.end_offset <= end);

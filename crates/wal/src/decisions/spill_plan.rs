@@ -27,6 +27,8 @@ pub(crate) enum SpillEffect {
     WriteSegments,
     /// Writes the producer snapshots that are due: the partitions' own, and the combined one.
     WriteSnapshots,
+    /// Writes a combined snapshot of only those logs of the pass whose log start offsets need one.
+    WriteSnapshotsOfStarts,
     /// Syncs the segments that were written.
     SyncSegments,
     /// Builds each partition's checkpoint entry with [`checkpoint_partition`], then plans the
@@ -62,6 +64,12 @@ pub(crate) fn up_to_checkpoint() -> Vec<SpillEffect> {
         SpillEffect::SyncSegments,
         SpillEffect::PrepareCheckpoint,
     ]
+}
+
+/// Returns the effects that precede a checkpoint which records new log start offsets and spills
+/// nothing. They write one file, where a spill writes several for each partition.
+pub(crate) fn up_to_log_start_checkpoint() -> Vec<SpillEffect> {
+    vec![SpillEffect::WriteSnapshotsOfStarts, SpillEffect::PrepareCheckpoint]
 }
 
 /// Returns the effect that writes the checkpoint, followed by the deletions that it allows. Until
@@ -276,6 +284,9 @@ pub(crate) fn checkpoint_partition(
     // While a truncation is pending there is no exact state, so the previous entry is kept (crash
     // rule 8).
     let is_fresh = state.is_exact();
+    if is_fresh && disposition == LogDisposition::Kept && context.durability == Durability::Synced {
+        state.allow_covered_log_start();
+    }
     let (mut entry, oldest_needed) = match is_fresh {
         true => state.make_entry(),
         false => (state.entry.clone(), state.oldest_needed),

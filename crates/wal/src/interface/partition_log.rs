@@ -14,13 +14,14 @@ use crate::{
     common::{
         config::WalConfig,
         error::{ReadError, StorageError},
-        paths::partition_dir,
+        paths::{checkpoint_dir, partition_dir},
     },
     decisions::{
         compaction::segment_selection::uncompacted_bytes, log_state::LogState,
         retention::excess_bytes,
     },
     formats::{
+        combined_snapshots,
         frame::{EARLY_RECORD_BYTES, FrameKind, frame_bytes},
         producer_snapshot,
     },
@@ -264,7 +265,7 @@ impl Log {
     /// # Errors
     /// If a file system operation fails.
     pub fn describe(&self) -> Result<RecoveredPartition, DiskError> {
-        let (mut partition, snapshots) = {
+        let (mut partition, snapshots, combined) = {
             let state = self.inner.state();
             let partition = RecoveredPartition {
                 id: self.inner.id,
@@ -275,15 +276,22 @@ impl Log {
                 damaged: state.damaged.clone(),
                 suspect: state.is_suspect,
             };
-            (partition, state.snapshots.clone())
+            (partition, state.snapshots.clone(), state.combined_snapshot_of_start())
         };
+        if let Some((name, file)) = combined.and_then(|name| Some((name, name.combined_file()?))) {
+            let dir = checkpoint_dir(&self.shared.config.dir);
+            let entry =
+                combined_snapshots::read(&*self.shared.fs, &dir, file)?.remove(&partition.id);
+            partition.snapshot =
+                entry.map(|it| it.snapshot).filter(|it| it.end_offset == name.end_offset);
+        }
         let dir = partition_dir(&self.shared.config, self.inner.id);
         for name in snapshots.into_iter().rev() {
-            // If a concurrent truncation has deleted this snapshot, fall back to an older one.
-            partition.snapshot = producer_snapshot::read(&*self.shared.fs, &dir, name)?;
             if partition.snapshot.is_some() {
                 break;
             }
+            // If a concurrent truncation has deleted this snapshot, fall back to an older one.
+            partition.snapshot = producer_snapshot::read(&*self.shared.fs, &dir, name)?;
         }
         Ok(partition)
     }
@@ -356,8 +364,8 @@ impl Log {
             state.log_start
         };
         self.shared.logs.wait_for_log_start(&self.inner, log_start, done);
-        let requests = SpillRequests::of_logs([self.inner.id]);
-        self.shared.spill.send(SpillRequests { is_client_waiting: true, ..requests });
+        let log_starts = [self.inner.id].into();
+        self.shared.spill.send(SpillRequests { log_starts, ..Default::default() });
     }
 
     /// Reads whole batches, starting with the one that contains `from` and ending at or below

@@ -40,8 +40,8 @@ pub(crate) struct SpillRequests {
     pub(crate) checkpoint: bool,
     /// The logs that each pass includes, until one has spilled them.
     pub(crate) logs: BTreeSet<TopicIdPartition>,
-    /// A client's `DeleteRecords` request waits for the checkpoint.
-    pub(crate) is_client_waiting: bool,
+    /// The logs for whose new log start offsets a `DeleteRecords` request may be waiting.
+    pub(crate) log_starts: BTreeSet<TopicIdPartition>,
     /// The writer has found no WAL file ready.
     pub(crate) needs_wal_file: bool,
     pub(crate) retention: Option<RetentionCheck>,
@@ -113,7 +113,7 @@ impl Requests for SpillRequests {
             spill_all,
             checkpoint,
             logs,
-            is_client_waiting,
+            log_starts,
             needs_wal_file,
             retention,
             erase,
@@ -124,7 +124,7 @@ impl Requests for SpillRequests {
         self.spill_all |= spill_all;
         self.checkpoint |= checkpoint;
         self.logs.extend(logs);
-        self.is_client_waiting |= is_client_waiting;
+        self.log_starts.extend(log_starts);
         self.needs_wal_file |= needs_wal_file;
         if let Some(mut check) = retention {
             // A pending check of all logs stays one of all logs.

@@ -1,6 +1,9 @@
 //! Tests that one file saves startup the replay of all partitions, and that nothing depends on it.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{
+    path::PathBuf,
+    sync::{Arc, mpsc},
+};
 
 use tidelog_base::lock;
 use tidelog_journal::env::{
@@ -11,7 +14,7 @@ use tidelog_journal::env::{
 use tidelog_types::Offset;
 
 use super::{checkpoint::close, planted_bugs, support::*};
-use crate::{Log, Snapshot, WalConfig};
+use crate::{Log, Snapshot, WalConfig, threads::Step};
 
 const PARTITIONS: i32 = 8;
 /// The size of each batch. After two, the next pass writes a partition's own snapshot.
@@ -63,6 +66,27 @@ impl Test {
         }
         self.node.steppers.preallocator.step().unwrap();
         self.node.write().unwrap();
+    }
+
+    /// Returns a directory with two unspilled batches in each partition, at the moment when their
+    /// new log start offsets are reported as durable.
+    fn trimmed_to(start: i64) -> Test {
+        let mut test = Test::open_with(MemFileSystem::new(), small_config());
+        (0..2).for_each(|_| test.append("first"));
+        test.trim(start);
+        test
+    }
+
+    fn trim(&mut self, start: i64) {
+        let (done, reports) = mpsc::channel();
+        for (log, _) in &self.logs {
+            let done = done.clone();
+            log.advance_log_start(Offset(start), Box::new(move || done.send(()).unwrap()));
+        }
+        while reports.try_recv().is_err() {
+            assert_eq!(self.node.steppers.spill.step().unwrap(), Step::Worked);
+        }
+        assert_eq!(reports.try_iter().count(), self.logs.len() - 1);
     }
 
     fn restart(self) -> Test {
@@ -140,6 +164,42 @@ fn a_pass_succeeds_without_space_for_the_file() {
     let test = test.restart();
     assert_eq!(test.node.recovered.replayed_bytes, 0);
     assert_eq!(test.recovered_ends(), [Some(1); PARTITIONS as usize]);
+}
+
+#[test]
+fn one_file_makes_many_log_starts_durable_with_their_producers() {
+    for start in [1, 2] {
+        let test = Test::trimmed_to(start);
+        let files = ["snapshots", "snapshot", "log"].map(|it| test.files(it).len());
+        assert_eq!(files, [1, 0, 0]);
+        let mut test = test.restart().restart();
+        for (found, (log, _)) in test.node.recovered.partitions.iter().zip(&test.logs) {
+            assert_eq!((found.log_start_offset, found.log_end_offset), (Offset(start), Offset(2)));
+            assert_eq!(found.snapshot, Some(snapshot(2, "first")));
+            assert_eq!(log.describe().unwrap().snapshot, found.snapshot);
+        }
+        test.append("first");
+        test.node.spill().unwrap();
+        assert_eq!(test.files("snapshot").len(), PARTITIONS as usize);
+    }
+}
+
+#[test]
+fn trimmed_partitions_get_their_own_snapshots_unasked() {
+    let mut test = Test::trimmed_to(1);
+    while test.node.steppers.spill.step().unwrap() == Step::Worked {}
+    let files = ["snapshots", "snapshot"].map(|it| test.files(it).len());
+    assert_eq!(files, [0, PARTITIONS as usize]);
+}
+
+#[test]
+fn without_space_for_the_file_log_starts_wait_for_the_spill() {
+    let mut test = Test::open_with(MemFileSystem::new(), small_config());
+    test.faults.inject(Fault::enospc(Call::Write).on_path(".snapshots"));
+    test.append("first");
+    test.trim(1);
+    assert_eq!(test.faults.faults_triggered(), 1);
+    assert_eq!(test.restart().recovered_ends(), [Some(1); PARTITIONS as usize]);
 }
 
 /// A log is truncated and rewritten up to the same offset, after this many steps of a pass that

@@ -47,8 +47,9 @@ fn load_combined(
     let dir = checkpoint_dir(&config.dir);
     let (mut files, mut snapshots, mut missing) = (BTreeMap::new(), BTreeMap::new(), 0);
     for (id, state) in &mut replay.partitions {
+        let of_start = state.combined_snapshot_of_start();
         let name = state.combined_snapshot.take();
-        let name = name.filter(|name| name.end_offset > state.own_snapshot_end());
+        let name = of_start.or(name.filter(|name| name.end_offset > state.own_snapshot_end()));
         let Some((name, number)) = name.and_then(|name| Some((name, name.combined_file()?))) else {
             continue;
         };

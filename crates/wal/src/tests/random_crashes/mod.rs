@@ -135,6 +135,9 @@ impl World {
             // Few snapshots of the partitions' own, and a combined one in each pass.
             (base.snapshot_interval_bytes, base.combined_snapshot_factor) = (3000, 0);
         }
+        if seed % 7 < 3 {
+            base.log_start_checkpoint_logs_min = 1;
+        }
         let models = (0..PARTITIONS).map(|_| Model { exists: true, ..Model::default() }).collect();
         World {
             faults,

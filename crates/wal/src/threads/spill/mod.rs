@@ -52,6 +52,7 @@ use crate::{
         spill_plan::{
             CheckpointContext, FollowUpPass, LogDisposition, NewEntry, PartitionOutcome, PassStart,
             SpillEffect, SpilledBatches, TakenSnapshot, up_to_checkpoint,
+            up_to_log_start_checkpoint,
         },
     },
     files::{
@@ -248,8 +249,8 @@ impl Spill {
                 let is_scanning = !self.shared.shutdown.is_writer_done() && self.step_retention();
                 // The logs' observers may have sent requests during the retention check.
                 self.shared.mailbox.receive(&mut self.requests);
-                match self.due_logs(is_scanning) {
-                    Ok(logs) => self.begin_pass(logs),
+                match self.next_pass(is_scanning) {
+                    Ok(pass) => pass,
                     Err(Step::Done) => return Ok(Step::Done),
                     Err(step) => {
                         self.evict_between_passes();
@@ -286,8 +287,7 @@ impl Spill {
             let unspilled = tail_bytes.saturating_sub(self.evictable_bytes);
             self.shared.disk_space.set_full(DiskUser::Spill, Some(unspilled));
             if !failed.is_reclaim && self.can_reclaim_space() {
-                let mut reclaim =
-                    self.new_pass(BTreeMap::new(), vec![SpillEffect::PrepareCheckpoint]);
+                let mut reclaim = self.new_pass(Vec::new(), vec![SpillEffect::PrepareCheckpoint]);
                 reclaim.is_reclaim = true;
                 self.pass = Some(reclaim);
                 return Ok(Step::Worked);
@@ -305,6 +305,14 @@ impl Spill {
         Ok(Step::Idle)
     }
 
+    /// Begins the pass that is due, or returns as the error the step result to return if none is.
+    fn next_pass(&mut self, is_scanning: bool) -> Result<SpillPass, Step> {
+        match self.due_log_starts() {
+            Some(logs) => Ok(self.new_pass(logs, up_to_log_start_checkpoint())),
+            None => self.due_logs(is_scanning).map(|logs| self.begin_pass(logs)),
+        }
+    }
+
     fn begin_pass(&mut self, logs: Vec<Arc<LogInner>>) -> SpillPass {
         if self.shared.config.durability == Durability::PageCache {
             // Only synced batches can be spilled, so request a sync for the next pass to benefit
@@ -312,15 +320,14 @@ impl Spill {
             self.shared.writer.send(WriterRequests { sync: true, ..Default::default() });
         }
         self.peaks.record(self.shared.budget.pressure().tail_bytes);
+        let mut pass = self.new_pass(logs, up_to_checkpoint());
+        pass.pace.is_urgent = self.schedule.is_urgent;
         self.schedule.on_pass();
-        self.new_pass(logs.into_iter().map(|log| (log.id, log)).collect(), up_to_checkpoint())
+        pass
     }
 
-    fn new_pass(
-        &self,
-        logs: BTreeMap<TopicIdPartition, Arc<LogInner>>,
-        effects: Vec<SpillEffect>,
-    ) -> SpillPass {
+    fn new_pass(&self, logs: Vec<Arc<LogInner>>, effects: Vec<SpillEffect>) -> SpillPass {
+        let logs: BTreeMap<_, _> = logs.into_iter().map(|log| (log.id, log)).collect();
         let pass_start = PassStart {
             durable_sequence: self.shared.queue.durable_sequence(),
             snapshot_interval: self.snapshot_interval(),
@@ -357,6 +364,7 @@ impl Spill {
                 self.write_snapshots(pass)?;
                 Ok(self.write_combined_snapshot(pass)?)
             }
+            SpillEffect::WriteSnapshotsOfStarts => Ok(self.write_snapshots_of_starts(pass)?),
             SpillEffect::SyncSegments => self.sync_segments(pass.parts.keys().copied()),
             SpillEffect::PrepareCheckpoint => {
                 self.prepare_checkpoint(pass);

@@ -41,6 +41,9 @@ pub(super) struct PassSchedule {
     idle_detector: IdleDetector,
     /// The bytes that recovery has replayed, while they wait for their logs' settings.
     replayed_bytes: Option<u64>,
+    /// Whether the next pass spills logs for `DeleteRecords`. That client, or the next, waits for
+    /// its end.
+    pub(super) is_urgent: bool,
 }
 
 impl PassSchedule {
@@ -54,13 +57,14 @@ impl PassSchedule {
             last_turn: sync::now(),
             idle_detector: IdleDetector::default(),
             replayed_bytes: (replayed_bytes > 0).then_some(replayed_bytes),
+            is_urgent: false,
         }
     }
 
     /// Discards the last survey, which a pass outdates.
     pub(super) fn on_pass(&mut self) {
         (self.deferred_bytes, self.surveyed_bytes, self.wal_bytes_due) = (0, 0, 0);
-        self.replayed_bytes = None;
+        (self.replayed_bytes, self.is_urgent) = (None, false);
     }
 
     fn make_overdue(&mut self, sequence: u64) {
@@ -88,6 +92,25 @@ impl IdleDetector {
 }
 
 impl Spill {
+    /// Requests a spill of the logs with new log start offsets. Returns them if the spill would
+    /// take long and can wait, so that a checkpoint should record those offsets first. A log has
+    /// one such checkpoint before its spill, which therefore can't starve.
+    pub(super) fn due_log_starts(&mut self) -> Option<Vec<Arc<LogInner>>> {
+        let mut ids = take(&mut self.requests.log_starts);
+        if ids.is_empty() {
+            return None;
+        }
+        (self.requests.checkpoint, self.schedule.is_urgent) = (true, true);
+        ids.retain(|id| self.requests.logs.insert(*id));
+        let config = &self.shared.config;
+        let is_due = !ids.is_empty()
+            && self.requests.logs.len() >= config.log_start_checkpoint_logs_min
+            && config.durability == Durability::Synced
+            && self.can_spill_wait();
+        let all = self.shared.logs.lock();
+        is_due.then(|| ids.iter().filter_map(|id| all.get(id).cloned()).collect())
+    }
+
     /// Returns the logs of the pass that is due, or as the error the step result to return if none
     /// is.
     pub(super) fn due_logs(&mut self, is_scanning: bool) -> Result<Vec<Arc<LogInner>>, Step> {
@@ -97,7 +120,7 @@ impl Spill {
         }
         // A retention scan in progress may request more spills, so wait and spill them together,
         // unless a `DeleteRecords` client is waiting.
-        let may_wait = is_scanning && !take(&mut self.requests.is_client_waiting);
+        let may_wait = is_scanning && !self.schedule.is_urgent;
         let has_log_requests = !may_wait && take(&mut self.requests.checkpoint);
         if take(&mut self.requests.spill_all) {
             return Ok(self.spill_everything());
@@ -226,12 +249,17 @@ impl Spill {
 
     /// Returns whether a pass may wait between its writes, because nothing else waits for it.
     pub(super) fn may_pace(&self, now: Instant) -> bool {
+        self.shared.disk_load.cost().is_lightly_loaded(now)
+            && self.can_spill_wait()
+            && !self.shared.logs.has_log_start_waits()
+    }
+
+    /// Returns whether neither memory, WAL files, disk space nor a stop depend on a spill.
+    fn can_spill_wait(&self) -> bool {
         let shared = &self.shared;
-        shared.disk_load.cost().is_lightly_loaded(now)
-            && self.unspilled_bytes() < self.sizes().unspilled_max
+        self.unspilled_bytes() < self.sizes().unspilled_max
             && !shared.budget.pressure().waits_for_tail
             && !shared.pool.is_exhausted()
-            && !shared.logs.has_log_start_waits()
             && !shared.disk_space.is_full()
             && !shared.shutdown.is_writer_done()
     }

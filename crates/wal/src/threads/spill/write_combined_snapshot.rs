@@ -59,24 +59,58 @@ impl Spill {
             return Ok(());
         }
         self.combined.spilled_bytes = 0;
-        let (logs, number) = (self.shared.logs.all(), self.checkpoint_number + 1);
+        let mut logs = self.shared.logs.all();
         if logs.iter().all(|log| log.state().is_covered_by_snapshot()) {
             return Ok(());
         }
-        self.combined.numbers.push(number);
-        match self.write_combined_file(&logs, number) {
-            Ok(taken) => pass.combined = taken,
-            Err(DiskError::Fatal(fatal)) => return Err(fatal),
-            Err(error) => {
-                tracing::warn!(
-                    %error,
-                    "cannot save the producer state of all partitions now: the next start may \
-                     take longer"
-                );
-                self.remove_combined_files(|other| other == number)?;
-            }
+        logs.retain(|log| {
+            let state = log.state();
+            state.own_snapshot_end() < state.log_end
+        });
+        match self.add_combined_file(&logs, pass)? {
+            Ok(bytes) => self.combined.last_file_bytes = bytes,
+            Err(error) => tracing::warn!(
+                %error,
+                "cannot save the producer state of all partitions now: the next start may take \
+                 longer"
+            ),
         }
         Ok(())
+    }
+
+    /// Writes a combined snapshot of the pass's logs that have none for their log start offsets.
+    /// Those that it misses wait for their spill, which is requested already.
+    pub(super) fn write_snapshots_of_starts(&mut self, pass: &mut SpillPass) -> Result<(), Fatal> {
+        let needs_snapshot = |log: &&Arc<LogInner>| {
+            let state = log.state();
+            state.uncheckpointable_start().is_some() && !state.has_snapshot_of_start()
+        };
+        let logs: Vec<_> = pass.logs.values().filter(needs_snapshot).cloned().collect();
+        if !logs.is_empty()
+            && let Err(error) = self.add_combined_file(&logs, pass)?
+        {
+            tracing::debug!(%error, "cannot save the producer state of trimmed partitions now");
+        }
+        Ok(())
+    }
+
+    /// Writes a file for the pass's checkpoint and returns its size, or the error after which it
+    /// has deleted the file.
+    fn add_combined_file(
+        &mut self,
+        logs: &[Arc<LogInner>],
+        pass: &mut SpillPass,
+    ) -> Result<Result<u64, DiskError>, Fatal> {
+        let number = self.checkpoint_number + 1;
+        self.combined.numbers.push(number);
+        match self.write_combined_file(logs, number) {
+            Ok((taken, bytes)) => {
+                pass.combined = taken;
+                Ok(Ok(bytes))
+            }
+            Err(DiskError::Fatal(fatal)) => Err(fatal),
+            Err(error) => self.remove_combined_files(|other| other == number).map(|()| Err(error)),
+        }
     }
 
     /// Deletes the files that `checkpoint`, which is durable, doesn't list. A partition that kept
@@ -94,10 +128,10 @@ impl Spill {
     }
 
     fn write_combined_file(
-        &mut self,
+        &self,
         logs: &[Arc<LogInner>],
         number: u64,
-    ) -> Result<BTreeMap<TopicIdPartition, TakenSnapshot>, DiskError> {
+    ) -> Result<(BTreeMap<TopicIdPartition, TakenSnapshot>, u64), DiskError> {
         assert!(number > self.checkpoint_number, "a checkpoint may list the file {number} already");
         let dir = checkpoint_dir(&self.shared.config.dir);
         let path = combined_snapshots::path(&dir, number);
@@ -125,8 +159,7 @@ impl Spill {
         }
         append(&mut piece)?;
         sync_dir(&*self.shared.fs, &dir)?;
-        self.combined.last_file_bytes = position;
-        Ok(taken)
+        Ok((taken, position))
     }
 
     /// A file that cannot be deleted now is deleted after a later checkpoint.
@@ -146,14 +179,13 @@ impl Spill {
     }
 }
 
-/// Returns a log's truncation count and its entry, unless its own snapshot is current. The count is
-/// read first, so that a snapshot from before a truncation is never listed after it.
+/// Returns an open log's truncation count and its entry. The count is read first, so that a
+/// snapshot from before a truncation is never listed after it.
 fn take_snapshot(log: &LogInner) -> Option<(u64, CombinedEntry)> {
     let (truncation_count, bytes_since_own) = {
         let state = log.state();
-        let has_current = state.own_snapshot_end() >= state.log_end;
         let bytes = state.bytes_since_snapshot + state.tail.unspilled_bytes();
-        (!has_current && log.is_open()).then_some((state.truncation_count, bytes))?
+        log.is_open().then_some((state.truncation_count, bytes))?
     };
     let snapshot = log.observer()?.snapshot()?;
     Some((truncation_count, CombinedEntry { snapshot, bytes_since_own }))
