@@ -65,8 +65,8 @@ pub struct WalConfig {
     pub snapshot_interval_bytes: u64,
     /// A combined snapshot is written once the spill has written this many times its cost.
     pub combined_snapshot_factor: u64,
-    /// If at least this many logs await a spill, their new log start offsets get a checkpoint of
-    /// their own before it.
+    /// If at least this many logs await a spill, a checkpoint records their new log start offsets
+    /// without it.
     pub log_start_checkpoint_logs_min: usize,
     /// The number of aborted transactions that a partition moves from memory to one file.
     pub aborts_per_file: usize,

@@ -62,8 +62,6 @@ pub(crate) struct SpillPace {
     /// The rate at which the pass proceeds even if the producers write nothing.
     bytes_per_second_min: f64,
     spent_bytes: u64,
-    /// Whether the pass never waits.
-    pub(crate) is_urgent: bool,
 }
 
 impl SpillPace {
@@ -83,7 +81,6 @@ impl SpillPace {
             is_remote,
             bytes_per_second_min: in_time.max(visits_per_second * VISIT_BYTES as f64),
             spent_bytes: 0,
-            is_urgent: false,
         }
     }
 
@@ -94,9 +91,6 @@ impl SpillPace {
 
     /// Returns whether the pass should wait before its next write.
     pub(crate) fn is_ahead(&self, written: WalWrites, now: Instant) -> bool {
-        if self.is_urgent {
-            return false;
-        }
         let seconds = now.saturating_duration_since(self.started).as_secs_f64();
         let group_bytes = (written.groups - self.before.groups) as f64;
         let (spent_bytes, bytes_min) =

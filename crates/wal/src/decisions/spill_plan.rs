@@ -27,7 +27,7 @@ pub(crate) enum SpillEffect {
     WriteSegments,
     /// Writes the producer snapshots that are due: the partitions' own, and the combined one.
     WriteSnapshots,
-    /// Writes a combined snapshot of only those logs of the pass whose log start offsets need one.
+    /// Writes a combined snapshot of only the logs whose new log start offsets need one.
     WriteSnapshotsOfStarts,
     /// Syncs the segments that were written.
     SyncSegments,

@@ -185,9 +185,15 @@ fn one_file_makes_many_log_starts_durable_with_their_producers() {
 }
 
 #[test]
-fn trimmed_partitions_get_their_own_snapshots_unasked() {
+fn repeated_trims_keep_one_file_until_an_idle_wal_writes_the_partitions_own_snapshots() {
     let mut test = Test::trimmed_to(1);
-    while test.node.steppers.spill.step().unwrap() == Step::Worked {}
+    for start in 3..6 {
+        test.append("first");
+        test.trim(start);
+        while test.node.steppers.spill.step().unwrap() == Step::Worked {}
+        assert_eq!(["snapshots", "snapshot"].map(|it| test.files(it).len()), [1, 0]);
+    }
+    (0..100).for_each(|_| _ = test.node.steppers.spill.step().unwrap());
     let files = ["snapshots", "snapshot"].map(|it| test.files(it).len());
     assert_eq!(files, [0, PARTITIONS as usize]);
 }

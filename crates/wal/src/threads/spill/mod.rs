@@ -171,6 +171,8 @@ struct SpillPass {
     /// The logs that the pass spills. Once the checkpoint is prepared, all the logs in it.
     logs: BTreeMap<TopicIdPartition, Arc<LogInner>>,
     parts: BTreeMap<TopicIdPartition, PartitionSpill>,
+    /// The logs whose log start offsets the pass records without spilling them.
+    trimmed: Vec<Arc<LogInner>>,
     /// The entries of the combined snapshot that the pass has written, if any.
     combined: BTreeMap<TopicIdPartition, TakenSnapshot>,
     pace: SpillPace,
@@ -308,7 +310,10 @@ impl Spill {
     /// Begins the pass that is due, or returns as the error the step result to return if none is.
     fn next_pass(&mut self, is_scanning: bool) -> Result<SpillPass, Step> {
         match self.due_log_starts() {
-            Some(logs) => Ok(self.new_pass(logs, up_to_log_start_checkpoint())),
+            Some(logs) => Ok(SpillPass {
+                trimmed: logs,
+                ..self.new_pass(vec![], up_to_log_start_checkpoint())
+            }),
             None => self.due_logs(is_scanning).map(|logs| self.begin_pass(logs)),
         }
     }
@@ -320,10 +325,8 @@ impl Spill {
             self.shared.writer.send(WriterRequests { sync: true, ..Default::default() });
         }
         self.peaks.record(self.shared.budget.pressure().tail_bytes);
-        let mut pass = self.new_pass(logs, up_to_checkpoint());
-        pass.pace.is_urgent = self.schedule.is_urgent;
         self.schedule.on_pass();
-        pass
+        self.new_pass(logs, up_to_checkpoint())
     }
 
     fn new_pass(&self, logs: Vec<Arc<LogInner>>, effects: Vec<SpillEffect>) -> SpillPass {
@@ -347,6 +350,7 @@ impl Spill {
             ),
             logs,
             parts: BTreeMap::new(),
+            trimmed: Vec::new(),
             combined: BTreeMap::new(),
             started,
             covers_all_frames: false,
@@ -411,8 +415,14 @@ impl Spill {
                 self.checkpoint_log(log, parts.remove(&log.id), context)
             })
             .collect();
-        pass.covers_all_frames =
-            outcomes.iter().all(|outcomes| outcomes.is_removed || outcomes.oldest_needed.is_none());
+        if pass.trimmed.iter().any(|log| log.state().uncheckpointable_start().is_some()) {
+            self.shared.mailbox.request_checkpoint(); // no snapshot covers that offset yet
+        }
+        // An idle WAL then gets another pass, which writes the trimmed logs' own snapshots.
+        pass.covers_all_frames = pass.trimmed.is_empty()
+            && outcomes
+                .iter()
+                .all(|outcomes| outcomes.is_removed || outcomes.oldest_needed.is_none());
         self.checkpoint_number += 1;
         let head = Checkpoint {
             number: self.checkpoint_number,

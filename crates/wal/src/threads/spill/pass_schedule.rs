@@ -41,9 +41,8 @@ pub(super) struct PassSchedule {
     idle_detector: IdleDetector,
     /// The bytes that recovery has replayed, while they wait for their logs' settings.
     replayed_bytes: Option<u64>,
-    /// Whether the next pass spills logs for `DeleteRecords`. That client, or the next, waits for
-    /// its end.
-    pub(super) is_urgent: bool,
+    /// Whether a `DeleteRecords` request may wait for the next requested pass.
+    is_client_waiting: bool,
 }
 
 impl PassSchedule {
@@ -57,14 +56,14 @@ impl PassSchedule {
             last_turn: sync::now(),
             idle_detector: IdleDetector::default(),
             replayed_bytes: (replayed_bytes > 0).then_some(replayed_bytes),
-            is_urgent: false,
+            is_client_waiting: false,
         }
     }
 
     /// Discards the last survey, which a pass outdates.
     pub(super) fn on_pass(&mut self) {
         (self.deferred_bytes, self.surveyed_bytes, self.wal_bytes_due) = (0, 0, 0);
-        (self.replayed_bytes, self.is_urgent) = (None, false);
+        (self.replayed_bytes, self.is_client_waiting) = (None, false);
     }
 
     fn make_overdue(&mut self, sequence: u64) {
@@ -92,23 +91,24 @@ impl IdleDetector {
 }
 
 impl Spill {
-    /// Requests a spill of the logs with new log start offsets. Returns them if the spill would
-    /// take long and can wait, so that a checkpoint should record those offsets first. A log has
-    /// one such checkpoint before its spill, which therefore can't starve.
+    /// Adds the logs with new log start offsets to the next spill. Returns them if that spill would
+    /// take long and nothing else waits for it, so that a checkpoint alone should record those
+    /// offsets. Otherwise requests the spill.
     pub(super) fn due_log_starts(&mut self) -> Option<Vec<Arc<LogInner>>> {
-        let mut ids = take(&mut self.requests.log_starts);
+        let ids = take(&mut self.requests.log_starts);
         if ids.is_empty() {
             return None;
         }
-        (self.requests.checkpoint, self.schedule.is_urgent) = (true, true);
-        ids.retain(|id| self.requests.logs.insert(*id));
+        self.schedule.is_client_waiting = true;
+        self.requests.logs.extend(&ids);
         let config = &self.shared.config;
-        let is_due = !ids.is_empty()
-            && self.requests.logs.len() >= config.log_start_checkpoint_logs_min
-            && config.durability == Durability::Synced
-            && self.can_spill_wait();
+        self.requests.checkpoint |= self.requests.spill_all
+            || self.requests.logs.len() < config.log_start_checkpoint_logs_min
+            || config.durability == Durability::PageCache
+            || !self.can_spill_wait();
         let all = self.shared.logs.lock();
-        is_due.then(|| ids.iter().filter_map(|id| all.get(id).cloned()).collect())
+        let logs = ids.iter().filter_map(|id| all.get(id).cloned());
+        (!self.requests.checkpoint).then(|| logs.collect())
     }
 
     /// Returns the logs of the pass that is due, or as the error the step result to return if none
@@ -120,7 +120,7 @@ impl Spill {
         }
         // A retention scan in progress may request more spills, so wait and spill them together,
         // unless a `DeleteRecords` client is waiting.
-        let may_wait = is_scanning && !self.schedule.is_urgent;
+        let may_wait = is_scanning && !self.schedule.is_client_waiting;
         let has_log_requests = !may_wait && take(&mut self.requests.checkpoint);
         if take(&mut self.requests.spill_all) {
             return Ok(self.spill_everything());

@@ -78,14 +78,14 @@ impl Spill {
         Ok(())
     }
 
-    /// Writes a combined snapshot of the pass's logs that have none for their log start offsets.
-    /// Those that it misses wait for their spill, which is requested already.
+    /// Writes a combined snapshot of the trimmed logs that have none for their log start offsets.
+    /// If it misses one, the checkpoint requests their spill.
     pub(super) fn write_snapshots_of_starts(&mut self, pass: &mut SpillPass) -> Result<(), Fatal> {
         let needs_snapshot = |log: &&Arc<LogInner>| {
             let state = log.state();
             state.uncheckpointable_start().is_some() && !state.has_snapshot_of_start()
         };
-        let logs: Vec<_> = pass.logs.values().filter(needs_snapshot).cloned().collect();
+        let logs: Vec<_> = pass.trimmed.iter().filter(needs_snapshot).cloned().collect();
         if !logs.is_empty()
             && let Err(error) = self.add_combined_file(&logs, pass)?
         {
