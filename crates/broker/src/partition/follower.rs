@@ -402,6 +402,7 @@ impl Partition {
         };
         replay(&mut found, &self.log, now_ms);
         self.shared.lock().replica.adopt_rebuilt_state(found);
+        self.log.retry_snapshot();
         self.remove_idle_producers();
     }
 }

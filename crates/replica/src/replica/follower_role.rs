@@ -263,12 +263,14 @@ impl<P, F> Replica<P, F> {
     }
 
     /// Replaces producer state, transactions and leader epochs with those rebuilt by reading the
-    /// log up to its current end.
-    pub fn adopt_rebuilt_state(&mut self, rebuilt: Replica<P, F>) {
+    /// log up to its current end. Producers whose batches are all below the log start offset stay,
+    /// because a truncation may have dropped the only snapshot that had them.
+    pub fn adopt_rebuilt_state(&mut self, mut rebuilt: Replica<P, F>) {
         assert_eq!(
             rebuilt.log_end_offset, self.log_end_offset,
             "the log end offset changed while the producer state was rebuilt"
         );
+        rebuilt.producers.merge(self.producers.below(rebuilt.durable_log_start));
         self.producers.replace(rebuilt.producers);
         self.transactions = rebuilt.transactions;
         self.leader_epochs = rebuilt.leader_epochs;

@@ -176,10 +176,12 @@ impl<P, F> Replica<P, F> {
 
 #[cfg(test)]
 mod tests {
-    use tidelog_types::{BATCH_HEADER_LEN, LeaderEpoch, batch_header::TRANSACTIONAL_BIT};
+    use tidelog_types::{
+        BATCH_HEADER_LEN, LeaderEpoch, ProducerId, batch_header::TRANSACTIONAL_BIT,
+    };
 
     use super::*;
-    use crate::tests::NO_MARKERS;
+    use crate::{producer_state::AppendVerdict, tests::NO_MARKERS};
 
     fn batch(base_offset: i64, count: i32) -> BatchHeader {
         BatchHeader {
@@ -236,6 +238,25 @@ mod tests {
             });
             assert_eq!(replica.producers().len(), expected, "{is_tiered}, {log_start_offset}");
         }
+    }
+
+    #[test]
+    fn a_rebuild_without_a_snapshot_keeps_the_producers_of_deleted_records() {
+        let deleted = batch(0, 5);
+        let truncated = BatchHeader { producer_id: ProducerId(1), ..batch(5, 5) };
+        let mut follower = replica(10);
+        follower.replay_all(scanned(&[deleted, truncated], 0, None), Offset(0), 0);
+        let end = Offset(5);
+        assert!(follower.on_truncated(end, end));
+        let log = RecoveredLog { log_start_offset: end, log_end_offset: end, ..Default::default() };
+        follower.adopt_rebuilt_state(Replica::restore(log));
+        let original = AppendVerdict::Duplicate {
+            base_offset: Offset(0),
+            last_offset: Offset(4),
+            timestamp: 0,
+        };
+        assert_eq!(follower.producers().check(&deleted, 0), Ok(original));
+        assert_eq!(follower.producers().len(), 1);
     }
 
     #[test]

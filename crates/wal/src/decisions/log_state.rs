@@ -475,10 +475,13 @@ impl LogState {
         self.is_snapshot_wanted |= self.combined_snapshot_of_start().is_some();
     }
 
-    /// Drops the snapshots that include records from `end` on (crash rule 7).
+    /// Drops the snapshots that include records from `end` on (crash rule 7). If only they had the
+    /// producers of the deleted records, which no replay can find, a new one is wanted.
     pub(crate) fn drop_snapshots_above(&mut self, end: Offset) {
+        let was_covered = self.log_start > Offset::ZERO && self.has_snapshot_of_start();
         self.snapshots.retain(|name| name.end_offset <= end);
         self.combined_snapshot.take_if(|name| name.end_offset > end);
+        self.is_snapshot_wanted |= was_covered && !self.has_snapshot_of_start();
     }
 
     fn all_snapshots(&self) -> impl Iterator<Item = &SnapshotName> {

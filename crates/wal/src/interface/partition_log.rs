@@ -133,6 +133,14 @@ impl Log {
         self.shared.spill.request_spill_of(&self.inner);
     }
 
+    /// Repeats the request for a snapshot that the observer could not supply, if there is one.
+    pub fn retry_snapshot(&self) {
+        let is_wanted = self.inner.state().is_snapshot_wanted;
+        if is_wanted {
+            self.shared.spill.request_spill_of(&self.inner);
+        }
+    }
+
     /// Returns whether recovery would find a producer snapshot from after the log's last reset.
     #[must_use]
     pub fn has_durable_snapshot(&self) -> bool {

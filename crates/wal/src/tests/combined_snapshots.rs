@@ -199,6 +199,23 @@ fn repeated_trims_keep_one_file_until_an_idle_wal_writes_the_partitions_own_snap
 }
 
 #[test]
+fn a_truncation_that_drops_the_snapshot_of_deleted_records_gets_a_new_one_unasked() {
+    for is_spilled in [false, true] {
+        let mut test = Test::trimmed_to(1);
+        if is_spilled {
+            test.node.spill().unwrap();
+        }
+        for (log, observer) in &test.logs {
+            planted_bugs::truncate(log, &log.inner, Offset(1)).unwrap();
+            *lock(&observer.snapshot) = Some(snapshot(1, "first"));
+        }
+        test.node.write().unwrap();
+        while test.node.steppers.spill.step().unwrap() == Step::Worked {}
+        assert_eq!(test.restart().recovered_ends(), [Some(1); PARTITIONS as usize], "{is_spilled}");
+    }
+}
+
+#[test]
 fn without_space_for_the_file_log_starts_wait_for_the_spill() {
     let mut test = Test::open_with(MemFileSystem::new(), small_config());
     test.faults.inject(Fault::enospc(Call::Write).on_path(".snapshots"));

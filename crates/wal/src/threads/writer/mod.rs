@@ -531,8 +531,13 @@ impl Writer {
                 None => state.on_truncation_durable(header.sequence),
             };
             let durable_end = state.durable_end;
+            // A pending truncation has kept the log out of all passes.
+            let needs_spill = queued.entry.is_none() && state.is_snapshot_wanted;
             queued.log.publish(durable_end);
             drop(state);
+            if needs_spill {
+                self.shared.spill.request_spill_of(&queued.log);
+            }
             match advanced.last_mut() {
                 _ if !has_advanced => {}
                 Some((log, end)) if Arc::ptr_eq(log, &queued.log) => *end = durable_end,
