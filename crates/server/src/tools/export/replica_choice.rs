@@ -46,7 +46,8 @@ pub fn choose(mut logs: Vec<ReplicaLog>, has_all_replicas: bool) -> ReplicaChoic
         // Retention may have emptied a log. It then counts as newer than all shorter ones.
         let shorter = all.iter().filter(|other| other.extent.end <= log.extent.end);
         let epoch = log.last_epoch.or(shorter.filter_map(|other| other.last_epoch).max());
-        (Reverse(epoch), Reverse(log.extent.end), log.extent.start)
+        // A replica that was out of sync may have missed a trim.
+        (Reverse(epoch), Reverse(log.extent.end), !log.is_in_sync, log.extent.start)
     });
     let best = logs.first().copied();
     logs.retain(|log| Some(*log) == best || is_reliable(log));
@@ -74,6 +75,7 @@ mod tests {
             ("longest", &[(InSync, Some(2), 10), (InSync, Some(2), 12)], false, &[1, 0], true),
             ("diverged", &[(Behind, Some(1), 20), (InSync, Some(2), 12)], false, &[1], true),
             ("catching up", &[(InSync, Some(2), 10), (Behind, Some(2), 11)], false, &[1, 0], true),
+            ("equal", &[(Behind, Some(2), 10), (InSync, Some(2), 10)], false, &[1], true),
             ("out of sync", &[(Behind, Some(1), 5), (Behind, Some(1), 7)], false, &[1], false),
             ("no ISR", &[(Behind, Some(1), 5), (Behind, Some(1), 7)], true, &[1], true),
             ("suspect", &[(Suspect, Some(2), 12), (InSync, Some(2), 10)], true, &[1], true),
