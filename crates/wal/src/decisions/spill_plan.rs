@@ -207,8 +207,8 @@ pub(crate) struct CheckpointContext {
     /// The current durable sequence.
     pub(crate) durable_sequence: u64,
     pub(crate) durability: Durability,
-    /// Whether the disk is full, so that producer state below the log start offset may be dropped
-    /// to free space.
+    /// Whether the disk is full, so that a log start offset is recorded even without a snapshot, to
+    /// free space. The next spill then writes the snapshot.
     pub(crate) is_reclaim: bool,
 }
 
@@ -265,7 +265,8 @@ pub(crate) fn checkpoint_partition(
     disposition: LogDisposition,
     context: CheckpointContext,
 ) -> PartitionOutcome {
-    if context.is_reclaim {
+    if context.is_reclaim && state.uncheckpointable_start().is_some() {
+        state.is_snapshot_wanted |= !state.has_snapshot_of_start();
         state.allow_log_start(state.log_start);
     }
     let spilled = spilled.filter(|spilled| spilled.truncation_count == state.truncation_count);

@@ -216,6 +216,24 @@ fn a_truncation_that_drops_the_snapshot_of_deleted_records_gets_a_new_one_unaske
 }
 
 #[test]
+fn a_trim_without_space_for_a_spill_keeps_the_producers() {
+    // If not even the one file fits, the partitions get their own once there is space.
+    for failing_files in [1, u64::MAX] {
+        let mut test = Test::open_with(MemFileSystem::new(), small_config());
+        test.append("first");
+        test.faults.inject(Fault::enospc(Call::Write).on_path("topics").times(u64::MAX));
+        test.faults.inject(Fault::enospc(Call::Write).on_path(".snapshots").times(failing_files));
+        test.trim(1);
+        if failing_files > 1 {
+            test.faults.clear();
+            test.node.spill().unwrap();
+        }
+        let ends = test.restart().recovered_ends();
+        assert_eq!(ends, [Some(1); PARTITIONS as usize], "{failing_files}");
+    }
+}
+
+#[test]
 fn without_space_for_the_file_log_starts_wait_for_the_spill() {
     let mut test = Test::open_with(MemFileSystem::new(), small_config());
     test.faults.inject(Fault::enospc(Call::Write).on_path(".snapshots"));

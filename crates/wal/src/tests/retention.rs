@@ -367,7 +367,7 @@ fn retention_frees_space_even_on_a_full_disk() {
     }
     assert!(test.node.wal.try_reserve(1).is_err(), "appends are refused");
     test.node.wal.run_retention(141);
-    for _ in 0..20 {
+    for _ in 0..21 {
         test.node.steppers.spill.step().unwrap();
         test.node.steppers.remover.step().unwrap();
     }
@@ -391,7 +391,7 @@ fn a_partial_spill_on_a_full_disk_does_not_block_freeing_space() {
     }
     assert_eq!(test.segments(), ["0.log", "20.log", "40.log"], "a full disk keeps nothing of it");
     test.node.wal.run_retention(141);
-    for _ in 0..20 {
+    for _ in 0..21 {
         test.node.steppers.spill.step().unwrap();
         test.node.steppers.remover.step().unwrap();
     }

@@ -289,9 +289,9 @@ impl Spill {
             let unspilled = tail_bytes.saturating_sub(self.evictable_bytes);
             self.shared.disk_space.set_full(DiskUser::Spill, Some(unspilled));
             if !failed.is_reclaim && self.can_reclaim_space() {
-                let mut reclaim = self.new_pass(Vec::new(), vec![SpillEffect::PrepareCheckpoint]);
-                reclaim.is_reclaim = true;
-                self.pass = Some(reclaim);
+                let mut trimmed = self.shared.logs.all();
+                trimmed.retain(|log| log.state().uncheckpointable_start().is_some());
+                self.pass = Some(SpillPass { is_reclaim: true, ..self.log_start_pass(trimmed) });
                 return Ok(Step::Worked);
             }
         } else {
@@ -310,12 +310,13 @@ impl Spill {
     /// Begins the pass that is due, or returns as the error the step result to return if none is.
     fn next_pass(&mut self, is_scanning: bool) -> Result<SpillPass, Step> {
         match self.due_log_starts() {
-            Some(logs) => Ok(SpillPass {
-                trimmed: logs,
-                ..self.new_pass(vec![], up_to_log_start_checkpoint())
-            }),
+            Some(logs) => Ok(self.log_start_pass(logs)),
             None => self.due_logs(is_scanning).map(|logs| self.begin_pass(logs)),
         }
+    }
+
+    fn log_start_pass(&self, trimmed: Vec<Arc<LogInner>>) -> SpillPass {
+        SpillPass { trimmed, ..self.new_pass(Vec::new(), up_to_log_start_checkpoint()) }
     }
 
     fn begin_pass(&mut self, logs: Vec<Arc<LogInner>>) -> SpillPass {

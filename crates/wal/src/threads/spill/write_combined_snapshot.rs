@@ -86,9 +86,16 @@ impl Spill {
             state.uncheckpointable_start().is_some() && !state.has_snapshot_of_start()
         };
         let logs: Vec<_> = pass.trimmed.iter().filter(needs_snapshot).cloned().collect();
-        if !logs.is_empty()
-            && let Err(error) = self.add_combined_file(&logs, pass)?
-        {
+        if logs.is_empty() {
+            return Ok(());
+        }
+        let mut added = self.add_combined_file(&logs, pass)?;
+        // The rest of the reserve is for the checkpoint, without which nothing can be deleted.
+        let is_full = matches!(added, Err(DiskError::DiskFull { .. }));
+        if is_full && pass.is_reclaim && self.shared.fs.release_reserve() {
+            added = self.add_combined_file(&logs, pass)?;
+        }
+        if let Err(error) = added {
             tracing::debug!(%error, "cannot save the producer state of trimmed partitions now");
         }
         Ok(())
