@@ -45,12 +45,16 @@ impl LogObserver for PartitionInner {
     }
 
     fn snapshot(&self) -> Option<Snapshot> {
+        self.snapshot_below(Offset(i64::MAX))
+    }
+
+    fn snapshot_below(&self, offset: Offset) -> Option<Snapshot> {
         let expiry_ms = self.clock.expiry_ms();
         let mut state = self.lock();
         if state.lacks_log_start_state() {
             return None; // recovery would take the empty state for the complete one
         }
-        let (end_offset, bytes) = state.replica.snapshot(expiry_ms)?;
+        let (end_offset, bytes) = state.replica.snapshot_below(offset, expiry_ms)?;
         Some(Snapshot { end_offset, bytes })
     }
 

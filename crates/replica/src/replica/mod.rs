@@ -39,7 +39,7 @@ use crate::{
     leader_epoch_cache::LeaderEpochCache,
     leader_isr_tracking::{Leader, Leadership},
     overtaking::{RequestedRetries, Takeover, Takeovers},
-    producer_epoch_snapshot,
+    producer_epoch_snapshot::{self, PartitionSnapshot},
     producer_state::ProducerState,
     purgatory::Purgatory,
     recent_aborts::RecentAborts,
@@ -459,6 +459,11 @@ impl<P, F> Replica<P, F> {
     /// from reading the whole log. Returns it with the offset that it covers, or `None` if the
     /// state is incomplete because part of the log is unreadable.
     pub fn snapshot(&mut self, now_ms: i64) -> Option<(Offset, Bytes)> {
+        self.snapshot_below(self.replayed_end_offset, now_ms)
+    }
+
+    /// Like [`Replica::snapshot`], but leaves the batches from `offset` on to a replay.
+    pub fn snapshot_below(&mut self, offset: Offset, now_ms: i64) -> Option<(Offset, Bytes)> {
         if self.needs_state_rebuild
             || self.producers.is_incomplete(now_ms)
             || !self.transactions.is_complete()
@@ -470,6 +475,11 @@ impl<P, F> Replica<P, F> {
         let mut leader_epochs = self.leader_epochs.clone();
         if let Some((log_start_offset, epoch)) = self.last_deleted {
             leader_epochs.add_last_deleted(epoch, log_start_offset);
+        }
+        if offset < self.replayed_end_offset {
+            leader_epochs.truncate_from_end(offset);
+            let state = PartitionSnapshot { leader_epochs, ..self.state_below(offset)? };
+            return Some((offset, state.encode()));
         }
         let bytes =
             producer_epoch_snapshot::encode(&self.producers, &leader_epochs, &self.transactions);

@@ -260,6 +260,31 @@ mod tests {
     }
 
     #[test]
+    fn a_snapshot_at_the_log_start_and_a_replay_keep_deleted_producers_through_a_truncation() {
+        let of =
+            |id, base_offset| BatchHeader { producer_id: ProducerId(id), ..batch(base_offset, 5) };
+        let batches = [of(0, 0), of(1, 5), of(2, 10)];
+        // The second start is inside a batch.
+        for start in [5, 7].map(Offset) {
+            let mut leader = replica(15);
+            leader.replay_all(scanned(&batches, 0, None), Offset(0), 0);
+            let (offset, bytes) = leader.snapshot_below(start, 0).expect("the state is complete");
+            assert_eq!(offset, start);
+            let mut truncated: Replica<u64, ()> = Replica::restore(RecoveredLog {
+                log_start_offset: start,
+                log_end_offset: Offset(10),
+                snapshot: Some((offset, PartitionSnapshot::decode(&bytes).unwrap())),
+                ..RecoveredLog::default()
+            });
+            assert_eq!(truncated.replay_all(scanned(&batches[1..2], 0, None), start, 0), None);
+            let is_new =
+                batches.map(|it| truncated.producers().check(&it, 0) == Ok(AppendVerdict::Append));
+            assert_eq!(is_new, [false, false, true]);
+            assert_eq!(truncated.leader_epochs.epoch_of(start), Some(LeaderEpoch(0)));
+        }
+    }
+
+    #[test]
     fn the_last_deleted_epoch_survives_restarts_unless_the_snapshot_ends_below_it() {
         let restart = |replica: &mut Replica<u64, ()>, log_start_offset| -> Replica<u64, ()> {
             let (offset, bytes) = replica.snapshot(0).expect("the state is complete");

@@ -25,6 +25,12 @@ pub trait LogObserver: Send + Sync {
     /// Returns a snapshot of the partition's producer state and leader epochs, or `None` if it has
     /// none.
     fn snapshot(&self) -> Option<Snapshot>;
+    /// Like [`LogObserver::snapshot`], but of the records below the log start offset, if the
+    /// partition can tell their state from that of later ones.
+    fn snapshot_below(&self, log_start: Offset) -> Option<Snapshot> {
+        let _ = log_start;
+        self.snapshot()
+    }
     /// Whether this replica leads. Only the leader applies retention by time; its followers delete
     /// below its log start offset, unless their disks are full.
     fn is_leader(&self) -> bool {

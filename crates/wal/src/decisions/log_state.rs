@@ -83,6 +83,9 @@ pub(crate) struct LogState {
     pub(crate) bytes_since_snapshot: u64,
     /// Whether the next spill should write a producer snapshot, however few bytes were spilled.
     pub(crate) is_snapshot_wanted: bool,
+    /// Whether a checkpoint may record the log start offset, although no snapshot of the
+    /// partition's own has the producers below it. The next spill then writes one.
+    pub(crate) is_start_snapshot_wanted: bool,
     /// Whether the next spill should seal the active segment, for compaction or retention.
     pub(crate) is_seal_wanted: bool,
     /// The files of aborted transactions on disk, whether or not the partition lists them.
@@ -277,7 +280,7 @@ impl LogState {
         self.spilled_end = start;
         self.high_watermark = start;
         self.snapshots.clear();
-        self.is_snapshot_wanted = false;
+        (self.is_snapshot_wanted, self.is_start_snapshot_wanted) = (false, false);
         self.combined_snapshot = None;
         self.rebuilt_abort_file = None;
         self.damaged.clear();
@@ -453,6 +456,11 @@ impl LogState {
         self.own_snapshot_end() >= self.log_end || combined_end >= Some(self.log_end)
     }
 
+    /// Returns whether the next spill should write a snapshot, at the log's start or end.
+    pub(crate) fn wants_snapshot(&self) -> bool {
+        self.is_snapshot_wanted || self.is_start_snapshot_wanted
+    }
+
     /// Returns whether a snapshot has the producers of all records below the log start offset.
     pub(crate) fn has_snapshot_of_start(&self) -> bool {
         self.all_snapshots().any(|name| name.end_offset >= self.log_start)
@@ -472,7 +480,7 @@ impl LogState {
         if self.has_snapshot_of_start() {
             self.allow_log_start(self.log_start);
         }
-        self.is_snapshot_wanted |= self.combined_snapshot_of_start().is_some();
+        self.is_start_snapshot_wanted |= self.combined_snapshot_of_start().is_some();
     }
 
     /// Drops the snapshots that include records from `end` on (crash rule 7). If only they had the
@@ -481,7 +489,7 @@ impl LogState {
         let was_covered = self.log_start > Offset::ZERO && self.has_snapshot_of_start();
         self.snapshots.retain(|name| name.end_offset <= end);
         self.combined_snapshot.take_if(|name| name.end_offset > end);
-        self.is_snapshot_wanted |= was_covered && !self.has_snapshot_of_start();
+        self.is_start_snapshot_wanted |= was_covered && !self.has_snapshot_of_start();
     }
 
     fn all_snapshots(&self) -> impl Iterator<Item = &SnapshotName> {

@@ -131,7 +131,16 @@ pub(crate) struct SpillSelection {
     /// The partition's truncation count when the batches were selected.
     pub(crate) truncation_count: u64,
     pub(crate) log_start: Offset,
-    pub(crate) wants_snapshot: bool,
+    pub(crate) snapshot: Option<SnapshotPoint>,
+}
+
+/// The offset at which a producer snapshot is taken.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SnapshotPoint {
+    /// The log end offset, which saves a replay the most.
+    LogEnd,
+    /// This log start offset. Its records are durable, and no truncation drops the snapshot.
+    LogStart(Offset),
 }
 
 /// Selects a partition's batches to spill: only durable ones, never those that are merely appended
@@ -142,24 +151,25 @@ pub(crate) fn select(
     pass_start: PassStart,
     is_final: bool,
 ) -> Option<SpillSelection> {
-    let new_start = state.uncheckpointable_start();
     let is_due =
         state.is_snapshot_wanted || state.bytes_since_snapshot >= pass_start.snapshot_interval;
+    let has_new_start = state.uncheckpointable_start().is_some() || state.is_start_snapshot_wanted;
     let has_work = state.oldest_needed.is_some()
-        || !is_final && (new_start.is_some() || is_due || state.is_seal_wanted);
+        || !is_final && (has_new_start || is_due || state.is_seal_wanted);
     if state.has_pending_truncation() || state.segment_truncation.is_some() || !has_work {
         return None;
     }
     let (entries, end) = state.spillable(pass_start.durable_sequence);
     let newest = state.snapshots.last().map(|name| name.end_offset);
-    let drops_producer_state = new_start.is_some_and(|start| newest.is_none_or(|tag| tag < start));
+    let drops_producer_state = has_new_start && newest.is_none_or(|tag| tag < state.log_start);
+    let at_start = drops_producer_state.then_some(SnapshotPoint::LogStart(state.log_start));
     Some(SpillSelection {
         entries,
         spilled_end: state.spilled_end,
         end,
         truncation_count: state.truncation_count,
         log_start: state.log_start,
-        wants_snapshot: is_due || drops_producer_state,
+        snapshot: if is_due { Some(SnapshotPoint::LogEnd) } else { at_start },
     })
 }
 
@@ -177,6 +187,7 @@ pub(crate) struct SpilledBatches {
     /// written.
     pub(crate) snapshot_end_offset: Option<Offset>,
     pub(crate) snapshot_name: Option<SnapshotName>,
+    pub(crate) snapshot_point: Option<SnapshotPoint>,
 }
 
 /// A partition's entry in a combined snapshot that is written, but not yet listed.
@@ -266,7 +277,7 @@ pub(crate) fn checkpoint_partition(
     context: CheckpointContext,
 ) -> PartitionOutcome {
     if context.is_reclaim && state.uncheckpointable_start().is_some() {
-        state.is_snapshot_wanted |= !state.has_snapshot_of_start();
+        state.is_start_snapshot_wanted |= !state.has_snapshot_of_start();
         state.allow_log_start(state.log_start);
     }
     let spilled = spilled.filter(|spilled| spilled.truncation_count == state.truncation_count);
@@ -324,7 +335,10 @@ fn apply_spilled(
         state.log_end
     );
     if let Some(name) = spilled.snapshot_name.filter(|name| name.end_offset <= state.durable_end) {
-        (state.bytes_since_snapshot, state.is_snapshot_wanted) = (0, false);
+        if spilled.snapshot_point == Some(SnapshotPoint::LogEnd) {
+            (state.bytes_since_snapshot, state.is_snapshot_wanted) = (0, false);
+        }
+        state.is_start_snapshot_wanted &= name.end_offset < state.log_start;
         state.snapshots.push(name);
         state.combined_snapshot.take_if(|combined| combined.end_offset <= name.end_offset);
         let kept = state.snapshots.len().saturating_sub(SNAPSHOTS_KEPT);
@@ -411,6 +425,7 @@ mod tests {
             batch_bytes: 0,
             log_start: selected.log_start,
             snapshot_end_offset: None,
+            snapshot_point: Some(SnapshotPoint::LogEnd),
             snapshot_name: None,
         }
     }

@@ -135,7 +135,7 @@ impl Log {
 
     /// Repeats the request for a snapshot that the observer could not supply, if there is one.
     pub fn retry_snapshot(&self) {
-        let is_wanted = self.inner.state().is_snapshot_wanted;
+        let is_wanted = self.inner.state().wants_snapshot();
         if is_wanted {
             self.shared.spill.request_spill_of(&self.inner);
         }

@@ -9,8 +9,11 @@ use std::{
 use tidelog_types::{Offset, TopicIdPartition};
 
 use crate::{
-    common::{config::LogSettings, observer::LogObserver},
-    decisions::log_state::LogState,
+    common::{
+        config::LogSettings,
+        observer::{LogObserver, Snapshot},
+    },
+    decisions::{log_state::LogState, spill_plan::SnapshotPoint},
     files::segment::SegmentReader,
     shared::lifecycle::{Lifecycle, LogLife},
     sync::{AtomicBool, AtomicI64, AtomicU64, lock},
@@ -72,6 +75,15 @@ impl LogInner {
 
     pub(crate) fn observer(&self) -> Option<Arc<dyn LogObserver>> {
         lock(&self.observer).clone()
+    }
+
+    /// Asks the observer for a producer snapshot. The caller must not hold the state's lock.
+    pub(crate) fn snapshot(&self, point: SnapshotPoint) -> Option<Snapshot> {
+        let observer = self.observer()?;
+        match point {
+            SnapshotPoint::LogEnd => observer.snapshot(),
+            SnapshotPoint::LogStart(offset) => observer.snapshot_below(offset),
+        }
     }
 
     pub(crate) fn set_observer(&self, observer: Option<Arc<dyn LogObserver>>) {

@@ -568,7 +568,7 @@ impl Spill {
                 state.segment_truncation = None;
             }
             // The truncation has kept the log out of this pass.
-            let is_snapshot_wanted = state.is_snapshot_wanted;
+            let is_snapshot_wanted = state.wants_snapshot();
             drop(state);
             if is_snapshot_wanted {
                 self.shared.mailbox.request_spill_of(log);

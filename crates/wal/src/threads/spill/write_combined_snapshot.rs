@@ -16,7 +16,11 @@ use tidelog_types::TopicIdPartition;
 use super::{Spill, SpillPass};
 use crate::{
     common::{fs_ops::remove_if_exists, paths::checkpoint_dir},
-    decisions::{spill_pace::VISIT_BYTES, spill_plan::TakenSnapshot},
+    decisions::{
+        log_state::LogState,
+        spill_pace::VISIT_BYTES,
+        spill_plan::{SnapshotPoint, TakenSnapshot},
+    },
     formats::{
         checkpoint::{Checkpoint, SnapshotName},
         combined_snapshots::{self, CombinedEntry},
@@ -67,7 +71,7 @@ impl Spill {
             let state = log.state();
             state.own_snapshot_end() < state.log_end
         });
-        match self.add_combined_file(&logs, pass)? {
+        match self.add_combined_file(&logs, |_| SnapshotPoint::LogEnd, pass)? {
             Ok(bytes) => self.combined.last_file_bytes = bytes,
             Err(error) => tracing::warn!(
                 %error,
@@ -89,11 +93,12 @@ impl Spill {
         if logs.is_empty() {
             return Ok(());
         }
-        let mut added = self.add_combined_file(&logs, pass)?;
+        let at_start = |state: &LogState| SnapshotPoint::LogStart(state.log_start);
+        let mut added = self.add_combined_file(&logs, at_start, pass)?;
         // The rest of the reserve is for the checkpoint, without which nothing can be deleted.
         let is_full = matches!(added, Err(DiskError::DiskFull { .. }));
         if is_full && pass.is_reclaim && self.shared.fs.release_reserve() {
-            added = self.add_combined_file(&logs, pass)?;
+            added = self.add_combined_file(&logs, at_start, pass)?;
         }
         if let Err(error) = added {
             tracing::debug!(%error, "cannot save the producer state of trimmed partitions now");
@@ -106,11 +111,12 @@ impl Spill {
     fn add_combined_file(
         &mut self,
         logs: &[Arc<LogInner>],
+        point: fn(&LogState) -> SnapshotPoint,
         pass: &mut SpillPass,
     ) -> Result<Result<u64, DiskError>, Fatal> {
         let number = self.checkpoint_number + 1;
         self.combined.numbers.push(number);
-        match self.write_combined_file(logs, number) {
+        match self.write_combined_file(logs, point, number) {
             Ok((taken, bytes)) => {
                 pass.combined = taken;
                 Ok(Ok(bytes))
@@ -137,6 +143,7 @@ impl Spill {
     fn write_combined_file(
         &self,
         logs: &[Arc<LogInner>],
+        point: fn(&LogState) -> SnapshotPoint,
         number: u64,
     ) -> Result<(BTreeMap<TopicIdPartition, TakenSnapshot>, u64), DiskError> {
         assert!(number > self.checkpoint_number, "a checkpoint may list the file {number} already");
@@ -156,7 +163,7 @@ impl Spill {
         let (mut piece, mut taken) = (combined_snapshots::file_header(), BTreeMap::new());
         let piece_bytes_max = self.wave_bytes_max();
         for log in logs {
-            let Some((truncation_count, entry)) = take_snapshot(log) else { continue };
+            let Some((truncation_count, entry)) = take_snapshot(log, point) else { continue };
             if piece.len() as u64 >= piece_bytes_max {
                 append(&mut piece)?;
             }
@@ -188,12 +195,15 @@ impl Spill {
 
 /// Returns an open log's truncation count and its entry. The count is read first, so that a
 /// snapshot from before a truncation is never listed after it.
-fn take_snapshot(log: &LogInner) -> Option<(u64, CombinedEntry)> {
-    let (truncation_count, bytes_since_own) = {
+fn take_snapshot(
+    log: &LogInner,
+    point: fn(&LogState) -> SnapshotPoint,
+) -> Option<(u64, CombinedEntry)> {
+    let (truncation_count, bytes_since_own, point) = {
         let state = log.state();
         let bytes = state.bytes_since_snapshot + state.tail.unspilled_bytes();
-        log.is_open().then_some((state.truncation_count, bytes))?
+        log.is_open().then_some((state.truncation_count, bytes, point(&state)))?
     };
-    let snapshot = log.observer()?.snapshot()?;
+    let snapshot = log.snapshot(point)?;
     Some((truncation_count, CombinedEntry { snapshot, bytes_since_own }))
 }

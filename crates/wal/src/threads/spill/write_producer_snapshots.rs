@@ -90,7 +90,7 @@ fn save_snapshot(
     let (known, referenced, is_requested) = {
         let state = log.state();
         let all = state.snapshots.iter().chain(&state.entry.snapshots).copied();
-        (state.snapshots.clone(), all.collect::<Vec<_>>(), state.is_snapshot_wanted)
+        (state.snapshots.clone(), all.collect::<Vec<_>>(), state.wants_snapshot())
     };
     let dir_exists = shared.fs.exists(&dir).map_err(|e| DiskError::of("cannot stat", &dir, e))?;
     let is_known = known.iter().any(|name| name.end_offset == snapshot.end_offset);

@@ -243,6 +243,7 @@ impl Spill {
             log_start: selected.log_start,
             snapshot_end_offset: snapshot.as_ref().map(|snapshot| snapshot.end_offset),
             snapshot_name: None,
+            snapshot_point: selected.snapshot,
         };
         let evictable = self.eviction_steps(&log, &selected.entries);
         Ok(PartitionSpill { spilled, evictable, early_bytes, snapshot })
@@ -271,8 +272,7 @@ fn select_batches(log: &Arc<LogInner>, pass_start: PassStart) -> Option<Partitio
         let is_final = log.life.stage() == Lifecycle::Stray;
         select(&state, pass_start, is_final).filter(|_| !log.is_removed())?
     };
-    let observer = log.observer().filter(|_| selected.wants_snapshot);
-    let snapshot = observer.and_then(|observer| observer.snapshot());
+    let snapshot = selected.snapshot.and_then(|point| log.snapshot(point));
     let bytes = |batch: &TailEntry| batch.entry.len() as u64;
     let batch_bytes = selected.entries.iter().map(bytes).sum();
     let early_bytes =

@@ -532,7 +532,7 @@ impl Writer {
             };
             let durable_end = state.durable_end;
             // A pending truncation has kept the log out of all passes.
-            let needs_spill = queued.entry.is_none() && state.is_snapshot_wanted;
+            let needs_spill = queued.entry.is_none() && state.wants_snapshot();
             queued.log.publish(durable_end);
             drop(state);
             if needs_spill {
