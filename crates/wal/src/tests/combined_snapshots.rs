@@ -78,7 +78,7 @@ impl Test {
     }
 
     fn trim(&mut self, start: i64) {
-        let (done, reports) = mpsc::channel();
+        let (done, reports) = mpsc::sync_channel(PARTITIONS as usize);
         for (log, _) in &self.logs {
             let done = done.clone();
             log.advance_log_start(Offset(start), Box::new(move || done.send(()).unwrap()));
