@@ -268,6 +268,11 @@ impl ProducerState {
         ProducerState { producers, ..ProducerState::default() }
     }
 
+    /// Returns the base offset of a producer's newest tracked batch.
+    pub(crate) fn last_batch_offset(&self, producer_id: ProducerId) -> Option<Offset> {
+        Some(self.producers.get(&producer_id)?.batches().last()?.base_offset)
+    }
+
     /// Returns the offset of the newest marker of any producer.
     pub(crate) fn last_marker_offset(&self) -> Option<Offset> {
         self.producers.values().filter_map(|producer| Some(producer.last_marker?.offset)).max()

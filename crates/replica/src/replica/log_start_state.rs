@@ -4,7 +4,7 @@
 use tidelog_types::Offset;
 
 use super::Replica;
-use crate::PartitionSnapshot;
+use crate::{PartitionSnapshot, producer_state::ProducerState};
 
 impl<P, F> Replica<P, F> {
     /// Returns whether the log is empty, and lacks the state of the batches before its start.
@@ -27,6 +27,24 @@ impl<P, F> Replica<P, F> {
         let producers = self.producers.below(offset);
         let transactions = self.transactions.open_below(offset, producers.last_marker_offset());
         Some(PartitionSnapshot { producers, transactions, ..PartitionSnapshot::default() })
+    }
+
+    /// Like [`Replica::state_below`], but `offset` may be inside a batch, which the replay then
+    /// includes. So a transaction that may begin with that batch is left for the replay to open.
+    pub(super) fn state_before_batch_at(&self, offset: Offset) -> Option<PartitionSnapshot> {
+        let mut state = self.state_below(offset)?;
+        let newest = state.transactions.open().max_by_key(|open| open.first_offset);
+        if let Some(newest) = newest {
+            let last_batch =
+                |producers: &ProducerState| producers.last_batch_offset(newest.producer.id);
+            let has_whole_batch = last_batch(&state.producers) >= Some(newest.first_offset);
+            if !has_whole_batch && last_batch(&self.producers).is_some() {
+                let last_marker = state.producers.last_marker_offset();
+                state.transactions =
+                    state.transactions.open_below(newest.first_offset, last_marker);
+            }
+        }
+        Some(state)
     }
 
     /// Gives an empty log the state of the batches before its start.

@@ -478,7 +478,7 @@ impl<P, F> Replica<P, F> {
         }
         if offset < self.replayed_end_offset {
             leader_epochs.truncate_from_end(offset);
-            let state = PartitionSnapshot { leader_epochs, ..self.state_below(offset)? };
+            let state = PartitionSnapshot { leader_epochs, ..self.state_before_batch_at(offset)? };
             return Some((offset, state.encode()));
         }
         let bytes =

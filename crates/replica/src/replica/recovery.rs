@@ -285,6 +285,39 @@ mod tests {
     }
 
     #[test]
+    fn a_snapshot_at_any_offset_and_a_replay_leave_each_transaction_open() {
+        // The first producer has more batches than are tracked.
+        let writes = [(0, 0), (1, 0), (0, 1), (0, 2), (0, 3), (0, 4), (2, 0), (0, 5), (0, 6)];
+        let batches = Vec::from_iter((0..).zip(writes).map(|(index, (id, number))| BatchHeader {
+            attributes: TRANSACTIONAL_BIT,
+            producer_id: ProducerId(id),
+            base_sequence: 3 * number,
+            ..batch(3 * index, 3)
+        }));
+        let end = batches[batches.len() - 1].next_offset();
+        for start in (1..=end.0).map(Offset) {
+            let mut leader = replica(end.0);
+            leader.replay_all(scanned(&batches, 0, None), Offset(0), 0);
+            let (offset, bytes) = leader.snapshot_below(start, 0).expect("the state is complete");
+            let mut restarted: Replica<u64, ()> = Replica::restore(RecoveredLog {
+                log_start_offset: start,
+                log_end_offset: end,
+                snapshot: Some((offset, PartitionSnapshot::decode(&bytes).unwrap())),
+                ..RecoveredLog::default()
+            });
+            assert_eq!(restarted.replay_all(scanned(&batches, 0, None), start, 0), None);
+            assert_eq!(restarted.transactions.open().count(), 3, "{start}");
+            for open in restarted.transactions.open() {
+                let is_kept = |it: &&BatchHeader| {
+                    it.producer_id == open.producer.id && it.next_offset() > start
+                };
+                let first_kept = batches.iter().find(is_kept).map_or(end, |it| it.base_offset);
+                assert!(open.first_offset <= first_kept, "{start}: {open:?}");
+            }
+        }
+    }
+
+    #[test]
     fn the_last_deleted_epoch_survives_restarts_unless_the_snapshot_ends_below_it() {
         let restart = |replica: &mut Replica<u64, ()>, log_start_offset| -> Replica<u64, ()> {
             let (offset, bytes) = replica.snapshot(0).expect("the state is complete");
