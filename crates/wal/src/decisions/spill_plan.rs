@@ -218,9 +218,9 @@ pub(crate) struct CheckpointContext {
     /// The current durable sequence.
     pub(crate) durable_sequence: u64,
     pub(crate) durability: Durability,
-    /// Whether the disk is full, so that a log start offset is recorded even without a snapshot, to
-    /// free space. The next spill then writes the snapshot.
-    pub(crate) is_reclaim: bool,
+    /// On a full disk, the partition's log start offset from before the pass tried to snapshot it.
+    /// The checkpoint records it even without a snapshot, to free space.
+    pub(crate) forced_start: Option<Offset>,
 }
 
 /// Whether a log is kept, renamed as stray, or removed.
@@ -276,9 +276,9 @@ pub(crate) fn checkpoint_partition(
     disposition: LogDisposition,
     context: CheckpointContext,
 ) -> PartitionOutcome {
-    if context.is_reclaim && state.uncheckpointable_start().is_some() {
+    if let Some(start) = context.forced_start {
         state.is_start_snapshot_wanted |= !state.has_snapshot_of_start();
-        state.allow_log_start(state.log_start);
+        state.allow_log_start(start.min(state.log_start));
     }
     let spilled = spilled.filter(|spilled| spilled.truncation_count == state.truncation_count);
     let follow_up = spilled
@@ -400,7 +400,7 @@ mod tests {
         pass_sequence: 3,
         durable_sequence: 4,
         durability: Durability::Synced,
-        is_reclaim: false,
+        forced_start: None,
     };
 
     /// Returns a log with four one-record batches at sequences 1 to 4, of which the first three are

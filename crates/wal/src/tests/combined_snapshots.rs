@@ -234,6 +234,20 @@ fn a_trim_without_space_for_a_spill_keeps_the_producers() {
 }
 
 #[test]
+fn a_trim_during_a_pass_that_frees_space_waits_for_its_own_snapshot() {
+    for steps in 0..6 {
+        let mut test = Test::open_with(MemFileSystem::new(), small_config());
+        test.append("first");
+        test.faults.inject(Fault::enospc(Call::Write).on_path("topics").times(u64::MAX));
+        test.logs[0].0.advance_log_start(Offset(1), Box::new(|| {}));
+        (0..steps).for_each(|_| _ = test.node.steppers.spill.step().unwrap());
+        test.logs[1].0.advance_log_start(Offset(1), Box::new(|| {}));
+        (0..60).for_each(|_| _ = test.node.steppers.spill.step().unwrap());
+        assert_eq!(test.restart().recovered_ends()[..2], [Some(1); 2], "after {steps} steps");
+    }
+}
+
+#[test]
 fn without_space_for_the_file_log_starts_wait_for_the_spill() {
     let mut test = Test::open_with(MemFileSystem::new(), small_config());
     test.faults.inject(Fault::enospc(Call::Write).on_path(".snapshots"));

@@ -173,6 +173,8 @@ struct SpillPass {
     parts: BTreeMap<TopicIdPartition, PartitionSpill>,
     /// The logs whose log start offsets the pass records without spilling them.
     trimmed: Vec<Arc<LogInner>>,
+    /// In a reclaim pass, those offsets as they were at its start.
+    forced_starts: BTreeMap<TopicIdPartition, Offset>,
     /// The entries of the combined snapshot that the pass has written, if any.
     combined: BTreeMap<TopicIdPartition, TakenSnapshot>,
     pace: SpillPace,
@@ -289,9 +291,7 @@ impl Spill {
             let unspilled = tail_bytes.saturating_sub(self.evictable_bytes);
             self.shared.disk_space.set_full(DiskUser::Spill, Some(unspilled));
             if !failed.is_reclaim && self.can_reclaim_space() {
-                let mut trimmed = self.shared.logs.all();
-                trimmed.retain(|log| log.state().uncheckpointable_start().is_some());
-                self.pass = Some(SpillPass { is_reclaim: true, ..self.log_start_pass(trimmed) });
+                self.pass = Some(self.reclaim_pass());
                 return Ok(Step::Worked);
             }
         } else {
@@ -317,6 +317,16 @@ impl Spill {
 
     fn log_start_pass(&self, trimmed: Vec<Arc<LogInner>>) -> SpillPass {
         SpillPass { trimmed, ..self.new_pass(Vec::new(), up_to_log_start_checkpoint()) }
+    }
+
+    fn reclaim_pass(&self) -> SpillPass {
+        let new_start = |log: Arc<LogInner>| {
+            let start = log.state().uncheckpointable_start()?;
+            Some(((log.id, start), log))
+        };
+        let (forced_starts, trimmed) =
+            self.shared.logs.all().into_iter().filter_map(new_start).unzip();
+        SpillPass { is_reclaim: true, forced_starts, ..self.log_start_pass(trimmed) }
     }
 
     fn begin_pass(&mut self, logs: Vec<Arc<LogInner>>) -> SpillPass {
@@ -352,6 +362,7 @@ impl Spill {
             logs,
             parts: BTreeMap::new(),
             trimmed: Vec::new(),
+            forced_starts: BTreeMap::new(),
             combined: BTreeMap::new(),
             started,
             covers_all_frames: false,
@@ -398,7 +409,7 @@ impl Spill {
             pass_sequence: pass.pass_start.durable_sequence,
             durable_sequence: self.shared.queue.durable_sequence(),
             durability: self.shared.config.durability,
-            is_reclaim: pass.is_reclaim,
+            forced_start: None,
         };
         // Read both before listing the logs, so that a partition opened concurrently is either in
         // the list or covered by these two.
@@ -413,6 +424,8 @@ impl Spill {
                 if let Some(taken) = pass.combined.remove(&log.id) {
                     list_combined_snapshot(&mut log.state(), taken);
                 }
+                let forced_start = pass.forced_starts.get(&log.id).copied();
+                let context = CheckpointContext { forced_start, ..context };
                 self.checkpoint_log(log, parts.remove(&log.id), context)
             })
             .collect();
