@@ -236,7 +236,8 @@ impl LogState {
             self.mark_damaged(base..to);
         }
         self.high_watermark = self.high_watermark.min(to);
-        self.drop_snapshots_above(to);
+        // Only a replayed truncation can be below the log start offset, which is then the newer.
+        self.drop_snapshots_above(to.max(self.log_start));
         self.rebuilt_abort_file = None;
         for range in &mut self.damaged {
             range.end = range.end.min(to);
@@ -477,7 +478,13 @@ impl LogState {
     /// Allows checkpoints to record the log start offset if a snapshot covers it (crash rule 10).
     /// If only a combined snapshot does, the next spill writes one of the partition's own.
     pub(crate) fn allow_covered_log_start(&mut self) {
-        if self.has_snapshot_of_start() {
+        // The replay of an unspilled truncation would drop a newer snapshot above the start too.
+        let is_truncation_spilled = self.last_truncation_sequence <= self.spilled_through;
+        let covers = |name: &SnapshotName| {
+            name.end_offset == self.log_start
+                || (name.end_offset > self.log_start && is_truncation_spilled)
+        };
+        if self.all_snapshots().any(covers) {
             self.allow_log_start(self.log_start);
         }
         self.is_start_snapshot_wanted |= self.combined_snapshot_of_start().is_some();

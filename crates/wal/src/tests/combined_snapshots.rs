@@ -248,6 +248,21 @@ fn a_trim_during_a_pass_that_frees_space_waits_for_its_own_snapshot() {
 }
 
 #[test]
+fn a_trim_keeps_its_snapshot_through_the_replay_of_an_earlier_truncation() {
+    // The second snapshot is above the log start offset, as a periodic one would be.
+    for start in [3, 2] {
+        let mut test = Test::open_with(MemFileSystem::new(), small_config());
+        (0..2).for_each(|_| test.append("first"));
+        for (log, _) in &test.logs {
+            planted_bugs::truncate(log, &log.inner, Offset(1)).unwrap();
+        }
+        (0..2).for_each(|_| test.append("second"));
+        test.trim(start);
+        assert_eq!(test.restart().recovered_ends(), [Some(3); PARTITIONS as usize], "{start}");
+    }
+}
+
+#[test]
 fn without_space_for_the_file_log_starts_wait_for_the_spill() {
     let mut test = Test::open_with(MemFileSystem::new(), small_config());
     test.faults.inject(Fault::enospc(Call::Write).on_path(".snapshots"));
