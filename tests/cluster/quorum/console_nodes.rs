@@ -51,7 +51,10 @@ fn the_pages_follow_nodes_that_stop_and_restart() {
         missing().last() == Some(&json!([]))
     });
     assert!(missing().contains(&json!([3])), "its earlier samples are lost");
-    assert_has(&user.get("").1, &["line c0 dashed", "lack the samples of node 3"], &[]);
+    // Node 2 has missed the first sample too if it was still starting then.
+    let was_late = missing().contains(&json!([2, 3]));
+    let note = format!("lack the samples of {}.", if was_late { "nodes 2, 3" } else { "node 3" });
+    assert_has(&user.get("").1, &["line c0 dashed", &note], &[]);
 
     // Without a controller, the metadata keeps listing a dead node as leader and as in sync.
     wait_until("all replicas are in sync", CLUSTER_TIMEOUT, || {
