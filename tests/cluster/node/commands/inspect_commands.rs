@@ -38,7 +38,8 @@ fn a_stopped_node_verifies_and_every_kind_of_damage_is_named() {
 
 #[test]
 fn a_damaged_wal_frame_is_named_and_a_running_node_is_left_alone() {
-    let mut node = node_with_records();
+    // With the default bounds, no spill takes the batches out of the WAL.
+    let mut node = with_records(Options::default());
     let rejected = run_on_dir(&["wal", "verify"], node.dir());
     assert!(!rejected.status.success());
     assert!(text(&rejected).contains("stop the node first"), "{}", text(&rejected));
@@ -113,7 +114,11 @@ fn a_mistyped_directory_gets_an_error_that_says_what_is_expected() {
 }
 
 fn node_with_records() -> Node {
-    let node = Node::start(Options::default().small_bounds().expect_torn_tails());
+    with_records(Options::default().small_bounds())
+}
+
+fn with_records(options: Options) -> Node {
+    let node = Node::start(options.expect_torn_tails());
     let mut wire = node.wire();
     for topic in ["empty", "looked-at"] {
         assert_eq!(wire.create_topic(topic, &[]).expect("a response"), 0);
