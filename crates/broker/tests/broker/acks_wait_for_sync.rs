@@ -86,6 +86,7 @@ fn a_duplicate_batch_is_acknowledged_only_when_its_original_is_synced() {
 #[test]
 fn a_timeout_does_not_limit_the_wait_for_the_leaders_own_sync() {
     let test = with_held_syncs();
+    test.syncs.hold_checkpoints();
     let write = produce_request("topic", -1, &[(0, batch(&["held"]))]).with_timeout_ms(0);
     let mut written = test.send(9, &write);
     let mut trimmed = test.send(2, &records_request("topic", 1).with_timeout_ms(0));
@@ -110,6 +111,7 @@ fn a_batch_that_awaits_a_follower_times_out_and_is_stored_once_after_a_retry() {
     wait_until("the topic", || [0, 36].contains(&leader.call(7, &create).topics[0].error_code));
     wait_until("a write", || produce(leader, "topic", idempotent(1, 0, 0, &["first"])).0 == 0);
     follower.syncs.hold();
+    follower.syncs.hold_checkpoints();
     let write = produce_request("topic", -1, &[(0, idempotent(2, 0, 0, &["once"]))]);
     assert_eq!(produced(leader.send(9, &write.clone().with_timeout_ms(0))), (7, -1));
     assert_eq!(deleted(leader.send(2, &records_request("topic", 1).with_timeout_ms(0))), (7, -1));

@@ -12,8 +12,10 @@ use tidelog_journal::env::{Caching, File, FileSystem, OpenMode};
 
 /// How long the WAL may take to write appended records.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// The name of the thread that writes and syncs the WAL. Only its syncs are held back.
+/// The name of the thread that writes and syncs the WAL.
 const WRITER: &str = "wal-writer";
+/// The name of the thread that writes and syncs the checkpoint.
+const SPILL: &str = "wal-spill";
 /// The size of a frame header. A write with only zeros after it is a sync marker without records.
 const FRAME_HEADER_BYTES: usize = 96;
 
@@ -33,6 +35,7 @@ struct Gate {
 #[derive(Debug, Default)]
 struct GateState {
     is_closed: bool,
+    holds_checkpoints: bool,
     /// Whether frames without a batch don't count as records.
     holds_only_batches: bool,
     /// Whether one sync may pass although the gate is closed.
@@ -63,6 +66,11 @@ impl HeldSyncs {
         (state.is_closed, state.holds_only_batches, state.has_records) = (true, true, false);
     }
 
+    /// Holds back the syncs of checkpoints, which make log start offsets durable.
+    pub fn hold_checkpoints(&self) {
+        self.gate.state().holds_checkpoints = true;
+    }
+
     /// Waits until records are written and their sync is blocked.
     pub fn until_held(&self) {
         let is_not_reached = |state: &mut GateState| !state.is_reached;
@@ -83,7 +91,9 @@ impl HeldSyncs {
 
     /// Releases the blocked sync and all later ones.
     pub fn release(&self) {
-        self.gate.state().is_closed = false;
+        let mut state = self.gate.state();
+        (state.is_closed, state.holds_checkpoints) = (false, false);
+        drop(state);
         self.gate.changed.notify_all();
     }
 
@@ -220,6 +230,8 @@ impl File for HeldFile {
     fn sync(&self) -> io::Result<()> {
         if is_writer() {
             self.gate.pass()?;
+        } else if thread::current().name() == Some(SPILL) {
+            drop(self.gate.changed.wait_while(self.gate.state(), |state| state.holds_checkpoints));
         }
         self.file.sync()
     }
