@@ -470,6 +470,9 @@ impl Fetcher {
                 continue;
             }
             if partition.needs_disk(&fetched.outcome) {
+                // A response can have several parts for one partition. The log accepts offset gaps,
+                // so a later part must not be appended before this one.
+                state.reset();
                 need_disk.push((partition, fetched));
                 continue;
             }

@@ -502,6 +502,51 @@ fn a_full_truncation_delays_no_other_partition() {
 }
 
 #[tokio::test]
+async fn a_later_part_of_a_response_does_not_overtake_the_batch_with_the_log_start() {
+    let part = |outcome| FetchedPartition { id: id(0), leader_epoch: LeaderEpoch(3), outcome };
+    let (log_start_offset, log_end_offset) = (Offset(1), Offset(6));
+    let three_records = |base_offset: i64| {
+        let batch = (0..3).fold(BatchBuilder::new(0), |batch, _| batch.record(0, None, None));
+        let mut batch = batch.build().to_vec();
+        batch[..8].copy_from_slice(&base_offset.to_be_bytes());
+        batch[12..16].copy_from_slice(&3_i32.to_be_bytes()); // the leader epoch
+        part(FetchOutcome::Records {
+            high_watermark: log_end_offset,
+            log_start_offset,
+            min_replica_offset: Offset::ZERO,
+            last_deleted_epoch: None,
+            batches: vec![batch.into()],
+        })
+    };
+    let parts = [three_records(0), three_records(3)];
+    let out_of_range = part(FetchOutcome::OutOfRange { log_start_offset, log_end_offset });
+    let leader = move |request| {
+        if let Request::Repair(request) = request {
+            return Some(Response::Repair(RepairResponse::Missing(request.end)));
+        }
+        let Request::Fetch(request) = request else { panic!("{request:?}") };
+        Some(Response::Fetched(match request.positions.first().map(|at| at.fetch_offset.0) {
+            Some(0) => vec![out_of_range.clone()],
+            Some(1) => parts.to_vec(),
+            Some(3) => parts[1..].to_vec(),
+            _ => Vec::new(),
+        }))
+    };
+    let node = Node::follower(1);
+    let Fixture { context, _events } = Fixture::new(FOLLOWER, &node, leader);
+    let assignment = node.replicas.fetcher_assignments().for_leader(LEADER);
+    let fetching = tokio::spawn(fetcher::run_fetcher(context, assignment));
+    let partition = node.partition(0);
+    let log = partition.log();
+    wait_until("the log is copied", || log.durable_end_offset() == log_end_offset).await;
+    fetching.abort();
+    let read = log.read(log_start_offset, log_end_offset, usize::MAX, true);
+    let Ok(ReadOutcome::Entries(batches)) = read else { panic!("{read:?}") };
+    let offsets = Vec::from_iter(batches.iter().map(|batch| batch.batch_header().base_offset.0));
+    assert_eq!(offsets, [0, 3]);
+}
+
+#[tokio::test]
 async fn a_damaged_log_is_discarded_unless_its_replica_is_in_the_isr_or_elr() {
     let mem = MemFileSystem::new();
     let node = Node::follower_on(&mem, 1);
