@@ -3,6 +3,10 @@
 use std::{fs, path::Path, time::Duration};
 
 use bytes::Bytes;
+use kafka_protocol::messages::{
+    DeleteRecordsRequest, ProduceRequest,
+    delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic},
+};
 use tidelog_tests::{
     alter_configs::{ConfigResource, alter},
     batch::{self, Batch, HEADER_BYTES},
@@ -10,7 +14,7 @@ use tidelog_tests::{
     http,
     node::{NODE_TIMEOUT, Node, Options},
     small_disk::SmallDisk,
-    wire::Wire,
+    wire::{Wire, produce_request, topic_name},
 };
 
 const MIB: u64 = 1 << 20;
@@ -214,6 +218,42 @@ fn a_node_starts_on_a_disk_without_a_free_block_and_a_lower_retention_frees_spac
         acknowledged.produce(&mut wire, TOPIC) == 0
     });
     acknowledged.verify(&mut wire, 195);
+}
+
+#[test]
+#[cfg_attr(feature = "no-mounts", ignore = "needs the right to mount")]
+fn a_trim_on_a_full_disk_keeps_more_producers_than_one_piece_of_the_reserve_holds() {
+    const PRODUCERS: i64 = 25_000;
+    let disk = SmallDisk::mount(DISK_BYTES);
+    let options = small_node(&disk).expect_log("disk full").expect_torn_tails();
+    let mut node = Node::at(disk.path().join("data"), options);
+    node.restart();
+    let mut wire = node.wire();
+    assert_eq!(wire.create_topic(TOPIC, &[]).expect("a response"), 0);
+    let record = Batch { producer_epoch: 0, base_sequence: 0, ..Batch::new(vec![vec![]]) };
+    let batch_of = |producer_id| Batch { producer_id, ..record.clone() }.encode().freeze();
+    for ids in Vec::from_iter(0..=PRODUCERS).chunks(500) {
+        for id in ids {
+            wire.send(&produce_request(TOPIC, batch_of(*id), -1), 9).expect("a connection");
+        }
+        for _ in ids {
+            let response = wire.receive::<ProduceRequest>(9).expect("a response");
+            assert_eq!(response.responses[0].partition_responses[0].error_code, 0);
+        }
+    }
+    let ballast = disk.fill(MIB);
+    disk.fill_last_blocks(&ballast);
+    // The last batch stays, so the trim frees no space.
+    let partition = DeleteRecordsPartition::default().with_offset(PRODUCERS);
+    let topic =
+        DeleteRecordsTopic::default().with_name(topic_name(TOPIC)).with_partitions(vec![partition]);
+    let request = DeleteRecordsRequest::default().with_topics(vec![topic]).with_timeout_ms(60_000);
+    let trimmed = wire.call(&request, 2).expect("a response");
+    assert_eq!(trimmed.topics[0].partitions[0].low_watermark, PRODUCERS);
+    node.kill();
+    fs::remove_file(ballast).expect("the ballast");
+    node.restart();
+    assert_eq!(node.wire().produce(TOPIC, batch_of(5)).expect("a response"), (0, 5));
 }
 
 #[test]

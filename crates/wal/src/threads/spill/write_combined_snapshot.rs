@@ -32,6 +32,9 @@ use crate::{
 const FILE_COST_BYTES: u64 = 2 << 20;
 /// A partition's entry costs at least as much as writing this many bytes.
 const ENTRY_COST_BYTES: u64 = 1 << 10;
+/// A trim's snapshot may take a third of the disk reserve. The rest is for the metadata, and for
+/// the checkpoint, without which nothing can be deleted.
+const RESERVE_PIECES_MAX: usize = 8;
 
 /// What the spill thread remembers about combined snapshots.
 #[derive(Debug)]
@@ -95,9 +98,11 @@ impl Spill {
         }
         let at_start = |state: &LogState| SnapshotPoint::LogStart(state.log_start);
         let mut added = self.add_combined_file(&logs, at_start, pass)?;
-        // The rest of the reserve is for the checkpoint, without which nothing can be deleted.
-        let is_full = matches!(added, Err(DiskError::DiskFull { .. }));
-        if is_full && pass.is_reclaim && self.shared.fs.release_reserve() {
+        for _ in 0..RESERVE_PIECES_MAX {
+            let is_full = matches!(added, Err(DiskError::DiskFull { .. }));
+            if !(is_full && pass.is_reclaim && self.shared.fs.release_reserve()) {
+                break;
+            }
             added = self.add_combined_file(&logs, at_start, pass)?;
         }
         if let Err(error) = added {
