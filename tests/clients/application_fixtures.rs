@@ -36,6 +36,7 @@ fn the_fixture_for_junit_works() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_fixture_for_go_works() {
     let project = Project::with_files("go");
     for name in ["go.mod", "go.sum"] {

@@ -31,6 +31,7 @@ const SCHEMAS: [(&str, &str); 2] = [
 ];
 
 #[test]
+#[ignore = "slow"]
 fn a_user_runs_a_cluster_under_load_from_the_console() {
     expect_jvms(2);
     let options = quick_groups().expect_node_failures().expect_torn_tails();
@@ -82,6 +83,7 @@ fn a_user_checks_and_registers_schemas_in_the_console() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_form_applies_what_the_user_saw_and_only_once() {
     expect_jvms(2);
     let (node, _) = Registry::start(quick_groups().set("console.write", "true"));

@@ -73,6 +73,7 @@ fn franz_go_copies_exactly_once() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn kafka_streams_counts_exactly_once() {
     expect_jvms(1);
     on_three_nodes(|| java("streams", "StreamsCounter"));

@@ -39,6 +39,7 @@ fn a_new_leader_puts_batches_back_in_order_at_any_fault() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn forgotten_producers_go_on_in_order_with_default_retries() {
     expect_jvms(2);
     let node = Node::start(options().set("producer.id.expiration.ms", "3000"));

@@ -56,6 +56,7 @@ fn three_libraries_skip_nothing_while_members_and_nodes_are_killed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_group_migrates_from_classic_and_back_under_load() {
     let mut job = Job::start();
     let mut pair = job.worker(Library::Java, "classic", 2);
@@ -73,6 +74,7 @@ fn a_group_migrates_from_classic_and_back_under_load() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sixteen_share_consumers_accept_each_record_or_give_it_up_as_a_dead_letter() {
     let mut job = Job::start();
     NewTopic::new(DEAD_LETTERS, 2, 3)

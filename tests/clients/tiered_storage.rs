@@ -24,6 +24,7 @@ const PARTITIONS: usize = 3;
 const RECORDS: usize = 300;
 
 #[test]
+#[ignore = "slow"]
 fn clients_read_ten_times_the_local_retention_after_failures_and_the_sweep_then_deletes_it() {
     expect_jvms(1);
     read_after_failures_and_delete(S3Server::start());

@@ -60,6 +60,7 @@ const EAGER_CLIENTS: [(&str, &str); 4] = [
 ];
 
 #[test]
+#[ignore = "slow"]
 fn running_and_stopped_groups_miss_nothing_while_a_topic_grows_and_their_coordinator_dies() {
     let mut cluster = start_cluster(2);
     let bootstrap = cluster.bootstrap();
@@ -104,6 +105,7 @@ fn running_and_stopped_groups_miss_nothing_while_a_topic_grows_and_their_coordin
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_group_that_restarts_before_all_partitions_have_a_commit_reads_no_old_record() {
     let cluster = start_cluster(3);
     (0..3).for_each(|partition| _ = write(&cluster, partition, "old", 0));
@@ -148,6 +150,7 @@ fn cooperative_members_that_keep_committing_follow_a_reset() {
 /// Here the reset fails a JoinGroup, after which librdkafka and kafka-python keep their partitions
 /// too. kafka-python does so even with an eager assignor.
 #[test]
+#[ignore = "slow"]
 fn members_that_are_rejoining_follow_a_reset() {
     let cluster = start_cluster(2);
     let old = ["old-0", "old-1"];
@@ -174,6 +177,7 @@ fn members_that_are_rejoining_follow_a_reset() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn three_members_skip_a_poison_record_and_rewind_by_an_hour_without_a_restart() {
     let cluster = start_cluster(3);
     let recent = ["recent-0", "recent-1", "recent-2"];

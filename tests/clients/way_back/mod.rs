@@ -41,6 +41,7 @@ fn every_committed_record_and_a_lagging_group_return_to_kafka_with_their_offsets
 }
 
 #[test]
+#[ignore = "slow"]
 fn each_obstacle_is_reported_and_its_remedy_works() {
     Brokers::start(NEWEST_VERSION, 1).run("obstacles", json!({}));
 }

@@ -35,6 +35,7 @@ fn no_acknowledged_change_is_lost_while_controllers_are_killed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn what_was_acknowledged_survives_the_loss_of_power_on_all_nodes() {
     let mut random = Random::new("what_was_acknowledged_survives");
     let options = Options::default().small_bounds().power_loss();

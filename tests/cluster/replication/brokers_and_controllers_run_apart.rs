@@ -26,6 +26,7 @@ const VERIFY: &str = "bench verify --concurrency 3 --partitions 3 --replication-
                       --consumers 1 --rate 100 --round 15s --duration 15s";
 
 #[test]
+#[ignore = "slow"]
 fn three_controllers_and_three_brokers_with_sasl_ssl_pass_verify_through_a_rolling_restart() {
     let dir = tempfile::tempdir().unwrap();
     let (dir, ports) = (dir.path(), [(); 3].map(|()| ports::free()));

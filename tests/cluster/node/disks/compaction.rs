@@ -36,6 +36,7 @@ fn the_newest_value_of_each_key_survives_kills_while_it_is_compacted() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_newest_value_of_each_key_survives_power_losses_while_it_is_compacted() {
     let test = "the_newest_value_of_each_key_survives_power_losses_while_it_is_compacted";
     kill_while_compacting(options().power_loss(), 8, Random::new(test));

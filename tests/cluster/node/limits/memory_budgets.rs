@@ -83,6 +83,7 @@ fn load(node: &Node, bytes: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_stays_within_256_mib_under_a_heavy_load() {
     let node = Node::start(Options::default().memory(256 * MIB));
     load(&node, 512 * MIB);

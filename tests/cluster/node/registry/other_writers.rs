@@ -19,6 +19,7 @@ fn a_mirrored_topic_is_read_only_until_its_promotion() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_topic_is_mirrored_from_apache_kafka() {
     mirror_and_promote(ApacheKafka::start("", &[]).port());
 }

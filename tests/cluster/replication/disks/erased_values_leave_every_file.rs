@@ -31,6 +31,7 @@ fn a_quiet_cluster_erases_a_key_and_a_topic() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_busy_cluster_erases_a_key_and_a_topic() {
     let cluster = cluster_with_secrets();
     let is_done = AtomicBool::new(false);

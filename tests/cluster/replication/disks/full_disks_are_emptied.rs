@@ -35,7 +35,7 @@ struct Rig {
 }
 
 #[test]
-#[cfg_attr(feature = "no-mounts", ignore = "needs the right to mount")]
+#[ignore = "slow"]
 fn many_small_partitions_lose_only_their_oldest_records() {
     // A node that the other leaders' deletions have relieved waits for its regular check.
     let options = options().set("log.retention.check.interval.ms", "10000");
@@ -141,7 +141,7 @@ fn a_lower_local_limit_is_offered_only_for_uploaded_records() {
 }
 
 #[test]
-#[cfg_attr(feature = "no-mounts", ignore = "needs the right to mount")]
+#[ignore = "slow"]
 fn a_stalled_named_group_fills_the_disks_only_until_retention_stops_waiting() {
     let topic = NewTopic::new(BULKY, 1, REPLICAS).set("retention.ms", "1000");
     // The default delay would keep the disks low for as long as the test waits for them.

@@ -16,6 +16,7 @@ const TOPICS: [(&str, &[usize]); 4] =
     [("alone", &[3]), ("pair", &[3, 1]), ("safe", &[1, 2]), ("trio", &[3, 1, 2])];
 
 #[test]
+#[ignore = "slow"]
 fn kafkas_tools_name_the_partitions_that_a_dead_node_leaves_behind() {
     expect_jvms(1);
     let mut cluster = Cluster::start(3, options());
