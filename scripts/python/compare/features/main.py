@@ -78,7 +78,7 @@ def main() -> None:
     outcomes = [Outcome(row) for row in arguments.rows]
     with ExitStack() as stack:
         home = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=arguments.dir)))
-        check_disk(home, False, arguments.size * DISK_BYTES_PER_UNIT)
+        check_disk(home, arguments.in_memory, arguments.size * DISK_BYTES_PER_UNIT)
         sizes = [arguments.size, FACTOR * arguments.size]
         brokers, sites = start_sites(arguments, home, sizes, stack)
         meter = DisturbanceMeter(brokers.cpu_seconds())
@@ -211,6 +211,8 @@ def parse_arguments() -> argparse.Namespace:
                         help="also write the results as JSON")
     parser.add_argument("--dir", type=Path, default=tempfile.gettempdir(),
                         help="where data directories go: on the disk that is to be measured")
+    parser.add_argument("--in-memory", action="store_true",
+                        help="let --dir be a tmpfs: shows which rows only wait for syncs")
     for internal in ["--tidelog", "--kafka", "--serializers"]:
         parser.add_argument(internal, type=Path, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
