@@ -115,7 +115,13 @@ impl Partitioner {
                     records.push(record);
                     *total += bytes;
                 }
-                _ => batches.push((vec![record], bytes)),
+                full => {
+                    // The next batch probably takes about as many records.
+                    let expected = full.map_or(1, |(records, _)| records.len() * 9 / 8);
+                    let mut records = Vec::with_capacity(expected);
+                    records.push(record);
+                    batches.push((records, bytes));
+                }
             }
         }
         let batch = |(records, bytes_max)| Batch {

@@ -4,7 +4,7 @@ use std::{
     fs::File,
     io::{self, BufRead, BufReader, Read},
     path::Path,
-    sync::Arc,
+    sync::{Arc, Once},
     thread,
 };
 
@@ -24,7 +24,7 @@ use tokio::{
 };
 
 use super::{Input, json_input};
-use crate::connection_flags::for_this_cluster;
+use crate::{connection_flags::for_this_cluster, output::note};
 
 /// The maximum line length. No broker accepts a record this large by default.
 const LINE_BYTES_MAX: usize = 100 << 20;
@@ -236,7 +236,11 @@ impl<R: Read> Lines<R> {
         };
         let invalid = |why| Failure::new(Exit::Usage, format!("{}, line {line}: {why}", self.name));
         let further_lines = self.line - line;
-        Ok(Some(Some(NewRecord { line, further_lines, ..record.map_err(invalid)? })))
+        let record = NewRecord { line, further_lines, ..record.map_err(invalid)? };
+        if self.options.input == Input::Lines {
+            note_if_split(&record);
+        }
+        Ok(Some(Some(record)))
     }
 
     /// Adds the lines of a pretty-printed object, up to its closing bracket.
@@ -306,6 +310,26 @@ impl<R: Read> Lines<R> {
         block.extend_from_slice(&buffered[..length]);
         self.input.consume(length);
         Ok(block.into())
+    }
+}
+
+/// Notes the first line that begins a pretty-printed JSON document. The reading thread does this,
+/// because its processor's cache still has the line.
+fn note_if_split(record: &NewRecord) {
+    static NOTED: Once = Once::new();
+    let text = record.value.as_deref().unwrap_or_default().trim_ascii();
+    if !NOTED.is_completed()
+        && matches!(text, [b'{' | b'['] | [b'{' | b'[', .., b'{' | b'[' | b','])
+        && open_brackets(&String::from_utf8_lossy(text)) > 0
+    {
+        NOTED.call_once(|| {
+            note(&format!(
+                "line {} begins a JSON document of several lines, but each line becomes a separate \
+                 record; use --input whole to write the input as one record, or `jq -c .` to put \
+                 each document on one line",
+                record.line
+            ));
+        });
     }
 }
 

@@ -6,6 +6,7 @@ mod json_input;
 mod summary;
 
 use std::{
+    future::ready,
     io::{self, IsTerminal as _},
     path::{Path, PathBuf},
     time::{Duration, Instant},
@@ -17,7 +18,9 @@ use memchr::memmem::Finder;
 use tidelog_admin::{
     command_error::{Exit, Failure},
     produce::{
-        NewRecord, Produced, now_ms, partitioner::Partitioner, partitioner_for,
+        NewRecord, Produced, now_ms,
+        partitioner::{Partitioner, Queues},
+        partitioner_for,
         request_sender::Writer,
     },
     text::parse_pair,
@@ -25,9 +28,9 @@ use tidelog_admin::{
 };
 use tidelog_base::heap_trim;
 use tidelog_client::{Cluster, request_builders::NewTopic, shutdown_signal};
-use tidelog_records::{RecordPart, SchemaChoice, json::open_brackets};
+use tidelog_records::{RecordPart, SchemaChoice};
 use tidelog_types::Compression;
-use tokio::select;
+use tokio::{select, task::spawn_blocking};
 
 use self::{
     encoder::Encoder,
@@ -230,14 +233,14 @@ struct Producer<'a> {
     writer: Writer,
     partitioner: Partitioner,
     encoder: Option<Encoder<'a>>,
+    /// The batches of the next write, and the number of their last input line.
+    assigned: Option<(Queues, u64)>,
     /// The number of the last input line handed to the writer.
     last_line: u64,
     /// The time at which to recheck unreachable partitions.
     recheck_at: Instant,
     /// Whether the user was told that copied records change their partitions.
     has_noted_moves: bool,
-    /// Whether the user was told that a JSON document is split into lines.
-    has_noted_document: bool,
 }
 
 impl<'a> Producer<'a> {
@@ -253,10 +256,10 @@ impl<'a> Producer<'a> {
             writer,
             partitioner,
             encoder,
+            assigned: None,
             last_line: 0,
             recheck_at,
             has_noted_moves: false,
-            has_noted_document: false,
         }
     }
 
@@ -311,20 +314,30 @@ impl<'a> Producer<'a> {
             if shutdown_signal::is_requested() {
                 return Err(Failure::Silent(Exit::Interrupted));
             }
-            self.write(chunks).await?;
+            self.assign_during_write(chunks).await?;
         }
         loop {
             let read = select! {
                 biased;
                 () = shutdown_signal::requested() => return Err(Failure::Silent(Exit::Interrupted)),
                 read = input.next() => read,
+                // No record waits for further input.
+                () = ready(()), if self.assigned.is_some() => {
+                    self.write_assigned().await?;
+                    continue;
+                }
             };
-            let mut chunks = read.map_err(|failure| self.with_progress_tip(failure))?;
-            if chunks.is_empty() {
-                return Ok(());
+            let prepared = match read {
+                Ok(mut chunks) => self.prepare(&mut chunks).await.map(|()| chunks),
+                failed => failed,
+            };
+            match prepared {
+                Ok(chunks) if !chunks.is_empty() => self.assign_during_write(chunks).await?,
+                end => {
+                    self.write_assigned().await?;
+                    return end.map(drop).map_err(|failure| self.with_progress_tip(failure));
+                }
             }
-            self.prepare(&mut chunks).await.map_err(|failure| self.with_progress_tip(failure))?;
-            self.write(chunks).await?;
         }
     }
 
@@ -335,12 +348,11 @@ impl<'a> Producer<'a> {
             own.map(|(name, value)| (name.clone(), Some(value.clone().into_bytes()))).collect();
         let key = self.args.key.clone().map(Bytes::from);
         for records in chunks {
-            for record in &mut *records {
-                self.note_if_split(record);
-                record.headers.extend_from_slice(&own);
-                if key.is_some() {
-                    record.key.clone_from(&key);
-                }
+            if !own.is_empty() {
+                records.iter_mut().for_each(|record| record.headers.extend_from_slice(&own));
+            }
+            if key.is_some() {
+                records.iter_mut().for_each(|record| record.key.clone_from(&key));
             }
             if let Some(encoder) = &mut self.encoder {
                 encoder.encode(records).await?;
@@ -349,9 +361,9 @@ impl<'a> Producer<'a> {
         Ok(())
     }
 
-    /// Writes prepared records.
-    async fn write(&mut self, mut chunks: Vec<Chunk>) -> Result<(), Failure> {
-        self.last_line = last_line(&chunks);
+    /// Groups prepared records into batches on another thread, and writes the previous ones.
+    async fn assign_during_write(&mut self, mut chunks: Vec<Chunk>) -> Result<(), Failure> {
+        let last_line = last_line(&chunks);
         if self.args.input == Input::Json && !self.args.keep_partitions {
             for record in chunks.iter_mut().flatten() {
                 if let Some(source) = record.partition.take() {
@@ -362,30 +374,25 @@ impl<'a> Producer<'a> {
         if self.args.partition.is_none() && chunks.iter().flatten().any(|it| it.key.is_none()) {
             self.refresh_reachable().await;
         }
-        let queues = self.partitioner.assign(chunks.into_iter().flatten(), now_ms());
+        let mut partitioner = self.partitioner.clone();
+        let assigning = spawn_blocking(move || {
+            let queues = partitioner.assign(chunks.into_iter().flatten(), now_ms());
+            (partitioner, queues)
+        });
+        self.write_assigned().await?;
+        let (partitioner, queues) = assigning.await.expect("the partitioner must not panic");
+        (self.partitioner, self.assigned) = (partitioner, Some((queues, last_line)));
+        Ok(())
+    }
+
+    async fn write_assigned(&mut self) -> Result<(), Failure> {
+        let Some((queues, last_line)) = self.assigned.take() else { return Ok(()) };
+        self.last_line = last_line;
         let file = self.args.file.as_deref().filter(|file| *file != Path::new("-"));
         let file = file.filter(|_| self.args.input != Input::Whole);
         let file = file.map(|file| file.display().to_string());
         let written = self.writer.write(queues).await;
         written.map_err(|incomplete| incomplete.explain(self.last_line, file.as_deref()))
-    }
-
-    /// Notes the first line that begins a pretty-printed JSON document.
-    fn note_if_split(&mut self, record: &NewRecord) {
-        let text = record.value.as_deref().unwrap_or_default().trim_ascii();
-        if self.args.input == Input::Lines
-            && !self.has_noted_document
-            && matches!(text, [b'{' | b'['] | [b'{' | b'[', .., b'{' | b'[' | b','])
-            && open_brackets(&String::from_utf8_lossy(text)) > 0
-        {
-            self.has_noted_document = true;
-            note(&format!(
-                "line {} begins a JSON document of several lines, but each line becomes a separate \
-                 record; use --input whole to write the input as one record, or `jq -c .` to put \
-                 each document on one line",
-                record.line
-            ));
-        }
     }
 
     /// Notes the first copied record that may not return to its partition. Producers choose
