@@ -43,11 +43,13 @@ async fn keyless_records_go_to_a_reachable_partition() {
     while !producer.writer.has_closed_connection() {
         yield_now().await;
     }
-    producer.write(vec![vec![NewRecord::default()]]).await.expect("partition 0 takes it");
+    producer.assign_during_write(vec![vec![NewRecord::default()]]).await.expect("no earlier write");
+    producer.write_assigned().await.expect("partition 0 takes it");
     assert_eq!(producer.writer.written.keys().collect::<Vec<_>>(), [&0]);
 
     let _second = ScriptedBroker::start(second.listen(8).expect("its port"), script);
     producer.recheck_at = Instant::now();
-    producer.write(vec![vec![NewRecord::default()]]).await.expect("a partition takes it");
+    producer.assign_during_write(vec![vec![NewRecord::default()]]).await.expect("no earlier write");
+    producer.write_assigned().await.expect("a partition takes it");
     assert!(!producer.partitioner.has_unreachable(), "it is back");
 }
