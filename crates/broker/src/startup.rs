@@ -249,6 +249,10 @@ impl Broker {
         if let Some(service) = service {
             service.serve(&broker);
         }
+        if let Some(cluster) = &broker.cluster {
+            let session = milliseconds(settings.broker.broker_session_timeout_ms);
+            cluster.lease.wait_for_first_renewal(session);
+        }
         Ok(broker)
     }
 }

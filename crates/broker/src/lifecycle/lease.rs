@@ -10,7 +10,7 @@ use std::{
     collections::BTreeMap,
     convert::Infallible,
     sync::{
-        Mutex,
+        Condvar, Mutex,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::{Duration, Instant},
@@ -56,8 +56,10 @@ pub(crate) struct LeaseGrant {
 pub(crate) struct BrokerLease {
     started_at: Instant,
     lease_ms: AtomicU64,
-    /// `broker.session.timeout.ms`, or 0 before the first acknowledged heartbeat.
+    /// `broker.session.timeout.ms`, or 0 while the broker starts and has had no lease.
     session_ms: AtomicU64,
+    /// Notified of each renewal.
+    renewed: Condvar,
     /// When the last acknowledged heartbeat was sent, in milliseconds since `started_at`.
     renewed_ms: AtomicU64,
     /// Whether a heartbeat response showed that other brokers may lead, with no renewal since.
@@ -84,6 +86,7 @@ impl Default for BrokerLease {
             started_at: Instant::now(),
             lease_ms: AtomicU64::new(0),
             session_ms: AtomicU64::new(0),
+            renewed: Condvar::new(),
             renewed_ms: AtomicU64::new(0),
             is_revoked: AtomicBool::new(false),
             shortened: Notify::new(),
@@ -113,6 +116,17 @@ impl BrokerLease {
         self.session_ms.store(milliseconds(session), Ordering::Relaxed);
         self.is_revoked.store(false, Ordering::Relaxed);
         lock(&self.awaited_since).take_if(|_| !self.is_expired());
+        self.renewed.notify_all();
+    }
+
+    /// Blocks until the first renewal, or for one session. After that the lease counts as expired.
+    ///
+    /// The metadata can show that a broker is unfenced before a heartbeat response reaches it. If
+    /// it served clients from then on and was cut off, it would have no lease that could expire.
+    pub fn wait_for_first_renewal(&self, session: Duration) {
+        let has_had_none = |_: &mut _| self.session_ms.load(Ordering::Relaxed) == 0;
+        drop(self.renewed.wait_timeout_while(lock(&self.awaited_since), session, has_had_none));
+        self.session_ms.store(milliseconds(session), Ordering::Relaxed);
     }
 
     /// Returns the time of the first call since the lease expired.
@@ -340,6 +354,25 @@ mod tests {
         assert!(lease.session_expired_for().is_some());
         lease.renew(grant(Instant::now(), 60_000), SESSION);
         assert_eq!(lease.session_expired_for(), None, "it comes back by itself");
+    }
+
+    #[test]
+    fn a_broker_that_starts_without_a_heartbeat_response_has_an_expired_lease() {
+        let lease = BrokerLease::default();
+        lease.wait_for_first_renewal(Duration::from_millis(1));
+        assert!(lease.is_expired() && lease.session_expired_for().is_some());
+        lease.renew(grant(Instant::now(), 60_000), SESSION);
+        assert!(!lease.is_expired() && lease.session_expired_for().is_none());
+    }
+
+    #[test]
+    fn the_first_renewal_ends_the_wait_of_a_starting_broker() {
+        let lease = BrokerLease::default();
+        std::thread::scope(|scope| {
+            scope.spawn(|| lease.renew(grant(Instant::now(), 60_000), SESSION));
+            lease.wait_for_first_renewal(SESSION);
+            assert!(!lease.is_expired() && lease.session_expired_for().is_none());
+        });
     }
 
     #[test]
