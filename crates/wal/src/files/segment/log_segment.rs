@@ -90,21 +90,21 @@ pub(crate) struct SegmentExtent {
     pub(crate) entries: u64,
     /// The batches after the last index entry: less than a full interval, and possibly none.
     pub(crate) open: IndexInterval,
-    /// The index's entry, if it has only one and that is known. A read of such a small segment then
-    /// needs no index file.
-    pub(super) only_entry: Option<IndexInterval>,
+    /// The index's first entry, if it is known. A search then needs no index file if it ends there,
+    /// or if the segment is so small that it has no other entry.
+    pub(super) first_entry: Option<IndexInterval>,
 }
 
 impl SegmentExtent {
     /// Returns an extent whose entries must be read from the index.
     pub(super) fn new(entries: u64, open: IndexInterval) -> SegmentExtent {
-        SegmentExtent { entries, open, only_entry: None }
+        SegmentExtent { entries, open, first_entry: None }
     }
 
     /// Returns the extent of a segment that ends with `last`, the last of its index entries.
     pub(super) fn ending_with(entries: u64, last: IndexInterval) -> SegmentExtent {
-        let only_entry = (entries == 1).then_some(last);
-        SegmentExtent { entries, open: last.following(), only_entry }
+        let first_entry = (entries == 1).then_some(last);
+        SegmentExtent { entries, open: last.following(), first_entry }
     }
 
     /// Returns the extent of an empty segment.
@@ -384,7 +384,7 @@ impl Segment {
             files.read(id, path).ok()?.if_cached(part.start, len).map(drop)
         };
         let extent = self.extent_if_known()?;
-        if extent.only_entry.is_none() {
+        if extent.entries > u64::from(extent.first_entry.is_some()) {
             if_cached(self.index_id, &self.index, 0..entry_position(extent.entries))?;
         }
         let first = self.search_offset(files, extent, from).ok()??.1?;
@@ -444,13 +444,12 @@ impl Segment {
             index.is_some() || complete.is_empty(),
             "a segment has index entries to write, but no index file"
         );
-        let only_entry = match complete {
-            [] => extent.and_then(|extent| extent.only_entry),
-            [only] if entries == 0 => Some(*only),
-            _ => None,
+        let first_entry = match entries {
+            0 => complete.first().copied(),
+            _ => extent.and_then(|extent| extent.first_entry),
         };
         let entries = entries + complete.len() as u64;
-        *extent = Some(SegmentExtent { entries, open, only_entry });
+        *extent = Some(SegmentExtent { entries, open, first_entry });
         Ok(())
     }
 
@@ -560,8 +559,10 @@ impl Segment {
     ) -> io::Result<Option<FoundInterval>> {
         let (mut low, mut high) = (0, extent.entries);
         let mut found = (extent.open.bytes > 0 && reaches(&extent.open)).then_some(extent.open);
-        if let Some(only) = extent.only_entry {
-            return Ok(Some(if reaches(&only) { (0, Some(only)) } else { (1, found) }));
+        match extent.first_entry {
+            Some(first) if reaches(&first) => return Ok(Some((0, Some(first)))),
+            Some(_) => low = 1,
+            None => {}
         }
         let mut block = [[0; ENTRY_BYTES]; SEARCH_ENTRIES as usize];
         while low < high {

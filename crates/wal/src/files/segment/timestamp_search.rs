@@ -244,7 +244,7 @@ impl SegmentReader {
                     return Ok(None);
                 }
                 if batch_header.next_offset() > from && wanted(&batch_header) {
-                    return entry_of(&region.bytes[range], &batch_header).map(Some);
+                    return entry_of(&region, &region.bytes[range], &batch_header).map(Some);
                 }
             }
             next = intervals[0].next;
@@ -407,7 +407,7 @@ impl SegmentReader {
                         batch_header.records_count > 0 && batch_header.lacks_max_timestamp();
                     if lacks_timestamp
                         && batch_header.next_offset() > offsets.start
-                        && let Ok(entry) = entry_of(&rest[range], &batch_header)
+                        && let Ok(entry) = entry_of(&region, &rest[range], &batch_header)
                         && !visit(&entry)
                     {
                         return Ok(());

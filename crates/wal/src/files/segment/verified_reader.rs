@@ -489,10 +489,19 @@ impl Headers {
     }
 }
 
-pub(super) fn entry_of(batch: &[u8], batch_header: &BatchHeader) -> Result<Entry, ReadError> {
+/// Verifies a batch that is a part of `region`, and returns it.
+pub(super) fn entry_of(
+    region: &FileRegion,
+    batch: &[u8],
+    batch_header: &BatchHeader,
+) -> Result<Entry, ReadError> {
     match batch.first_chunk::<BATCH_HEADER_LEN>() {
         Some(header) if has_valid_crc(batch, batch_header) => {
-            let records = Bytes::copy_from_slice(&batch[BATCH_HEADER_LEN..]);
+            // A small batch must not keep a large region in memory: callers count only the batch.
+            let records = match 2 * batch.len() >= region.bytes.len() {
+                true => region.bytes.slice_ref(&batch[BATCH_HEADER_LEN..]),
+                false => Bytes::copy_from_slice(&batch[BATCH_HEADER_LEN..]),
+            };
             Ok(Entry { header: *header, records })
         }
         _ => {
