@@ -329,33 +329,7 @@ impl Fetcher {
         // producers.
         drop(self.context.reserve(self.window as u64).await?);
         let has_changes = self.has_changes();
-        let mut positions = Vec::with_capacity(self.to_send.len());
-        for id in std::mem::take(&mut self.to_send) {
-            let state = self.partitions.get_mut(&id).filter(|_| !self.busy.contains(&id));
-            let Some(state) = state else { continue };
-            let partition = Arc::clone(&state.partition);
-            // If the partition is no longer a follower, an assignment change arrives soon.
-            let Some(own) = partition.position() else { continue };
-            match state.mode.next_fetch(&self.context, &partition, own) {
-                NextFetch::From(_)
-                    if partition.defer_fetch() || partition.awaits_state_snapshot() =>
-                {
-                    self.delay(id, Instant::now() + RESTART_CHECK_INTERVAL);
-                }
-                NextFetch::From(position)
-                    if position == own && partition.lacks_log_start_state() =>
-                {
-                    self.copy_state_in_background(partition, own);
-                }
-                NextFetch::From(position) => {
-                    state.since = self.number;
-                    state.delayed_until = None;
-                    positions.push(position);
-                }
-                NextFetch::Later => self.delay(id, Instant::now() + METADATA_BACKOFF),
-                NextFetch::AfterDiscard(check) => self.discard_in_background(partition, check),
-            }
-        }
+        let positions = self.take_positions();
         let pending_responses = self.in_flight.len() as u32;
         // A near leader mostly has no earlier response, which saves computing their limit.
         let pending_bytes_max = if pending_responses > 0 { self.context.window_max() } else { 0 };
@@ -383,6 +357,39 @@ impl Fetcher {
         });
         self.in_flight.push_back(InFlightFetch { response, has_changes });
         Ok(())
+    }
+
+    /// Returns the positions that the next fetch sends. A partition that can't be fetched yet is
+    /// delayed, or starts the background work that it needs first.
+    fn take_positions(&mut self) -> Vec<FetchPosition> {
+        let mut positions = Vec::with_capacity(self.to_send.len());
+        for id in std::mem::take(&mut self.to_send) {
+            let state = self.partitions.get_mut(&id).filter(|_| !self.busy.contains(&id));
+            let Some(state) = state else { continue };
+            let partition = Arc::clone(&state.partition);
+            // If the partition is no longer a follower, an assignment change arrives soon.
+            let Some(own) = partition.position() else { continue };
+            match state.mode.next_fetch(&self.context, &partition, own) {
+                NextFetch::From(_)
+                    if partition.defer_fetch() || partition.awaits_state_snapshot() =>
+                {
+                    self.delay(id, Instant::now() + RESTART_CHECK_INTERVAL);
+                }
+                NextFetch::From(position)
+                    if position == own && partition.lacks_log_start_state() =>
+                {
+                    self.copy_state_in_background(partition, own);
+                }
+                NextFetch::From(position) => {
+                    state.since = self.number;
+                    state.delayed_until = None;
+                    positions.push(position);
+                }
+                NextFetch::Later => self.delay(id, Instant::now() + METADATA_BACKOFF),
+                NextFetch::AfterDiscard(check) => self.discard_in_background(partition, check),
+            }
+        }
+        positions
     }
 
     /// Makes the leader suspend the grace of late records, while this broker's disk is low.
@@ -434,7 +441,6 @@ impl Fetcher {
         fetched: Vec<FetchedPartition>,
         reservation: &mut Reservation,
     ) {
-        // All partitions that fail in this response share one backoff step.
         let mut retry_at = None;
         let mut need_disk = Vec::new();
         for fetched in fetched {
@@ -453,20 +459,8 @@ impl Fetcher {
                 continue;
             }
             if let FetchOutcome::Rejected(code) = fetched.outcome {
-                debug!(
-                    partition = partition.log().name(),
-                    ?code,
-                    "the leader rejected the partition's fetch"
-                );
-                // Restored metadata can be older than the log.
-                if let Some(position) = partition.position()
-                    && position.last_fetched_epoch > position.leader_epoch
-                {
-                    self.context.replicas.conflicts().report(id, position.leader_epoch);
-                }
-                let retry_at = *retry_at
-                    .get_or_insert_with(|| Instant::now() + self.partition_backoff.delay());
-                self.delay(id, retry_at);
+                self.report_rejection(id, &partition, code);
+                self.back_off(id, &mut retry_at);
                 continue;
             }
             if partition.needs_disk(&fetched.outcome) {
@@ -490,9 +484,7 @@ impl Fetcher {
                         "cannot append the records fetched from the leader"
                     );
                     self.to_remove.push(id);
-                    let retry_at = *retry_at
-                        .get_or_insert_with(|| Instant::now() + self.partition_backoff.delay());
-                    self.delay(id, retry_at);
+                    self.back_off(id, &mut retry_at);
                     continue;
                 }
             }
@@ -504,6 +496,25 @@ impl Fetcher {
             }
         }
         self.apply_in_background(need_disk);
+    }
+
+    fn report_rejection(&self, id: TopicIdPartition, partition: &Partition, code: ErrorCode) {
+        let name = partition.log().name();
+        debug!(partition = name, ?code, "the leader rejected the partition's fetch");
+        // Restored metadata can be older than the log.
+        if let Some(position) = partition.position()
+            && position.last_fetched_epoch > position.leader_epoch
+        {
+            self.context.replicas.conflicts().report(id, position.leader_epoch);
+        }
+    }
+
+    /// Delays a partition that has failed. All those of one response share `retry_at`, so that they
+    /// take one backoff step together.
+    fn back_off(&mut self, id: TopicIdPartition, retry_at: &mut Option<Instant>) {
+        let retry_at =
+            retry_at.get_or_insert_with(|| Instant::now() + self.partition_backoff.delay());
+        self.delay(id, *retry_at);
     }
 
     /// Takes the next step in a damaged follower's check of the leader's log.
