@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    mem,
     sync::Arc,
 };
 
@@ -136,6 +137,33 @@ impl Partitioner {
     }
 }
 
+/// Removes the batches that may be written together. A record above `allowed_bytes` is written
+/// after all earlier lines and before all later ones, so that the topic's refusal leaves no gaps.
+pub(super) fn take_next_write(queues: &mut Queues, allowed_bytes: usize) -> Queues {
+    let is_large = |batch: &&Batch| batch.records.len() == 1 && batch.bytes_max > allowed_bytes;
+    let large = queues.values().flatten().filter(is_large);
+    let Some(line) = large.map(|batch| batch.records[0].line).min() else {
+        return mem::take(queues);
+    };
+    let earlier = take_lines_before(queues, line);
+    if earlier.is_empty() { take_lines_before(queues, line + 1) } else { earlier }
+}
+
+fn take_lines_before(queues: &mut Queues, line: u64) -> Queues {
+    let mut taken = Queues::new();
+    for (partition, queue) in queues.iter_mut() {
+        while let Some(mut batch) = queue.pop_front_if(|batch| batch.records[0].line < line) {
+            let count = batch.records.partition_point(|record| record.line < line);
+            if count < batch.records.len() {
+                queue.push_front(batch.split_off(count));
+            }
+            taken.entry(*partition).or_default().push_back(batch);
+        }
+    }
+    queues.retain(|_, queue| !queue.is_empty());
+    taken
+}
+
 impl Batch {
     pub(super) fn new(records: Vec<NewRecord>) -> Batch {
         let bytes_max = records.iter().map(bytes_max).sum();
@@ -166,10 +194,13 @@ impl Batch {
     /// for a single record.
     pub fn split(&mut self) -> Option<Batch> {
         let half = self.records.len() / 2;
-        let second =
-            (half > 0).then(|| Batch::new(Arc::make_mut(&mut self.records).split_off(half)))?;
+        (half > 0).then(|| self.split_off(half))
+    }
+
+    fn split_off(&mut self, index: usize) -> Batch {
+        let second = Batch::new(Arc::make_mut(&mut self.records).split_off(index));
         self.bytes_max -= second.bytes_max;
-        Some(second)
+        second
     }
 
     pub fn lines(&self) -> impl Iterator<Item = u64> {
@@ -213,6 +244,22 @@ mod tests {
         assert_eq!(assigned, expected);
         partitioner.fixed = Some(3);
         assert_eq!(lines(&partitioner.assign(records, 0)), [(3, vec![vec![1, 2]])]);
+    }
+
+    #[test]
+    fn a_record_that_may_be_too_large_is_written_alone_and_in_its_turn() {
+        let sizes = [1, 1, BATCH_BYTES, BATCH_BYTES, 1, 1];
+        let records = (1..).zip(sizes).map(|(line, bytes)| NewRecord {
+            partition: Some(line as i32 % 3 % 2),
+            ..record(line, None, bytes)
+        });
+        let mut queues = Partitioner::new(vec![0, 1], vec![0], None, 0).assign(records, 0);
+        assert_eq!(take_next_write(&mut queues.clone(), 2 * BATCH_BYTES), queues);
+        let writes = [(); 4].map(|()| lines(&take_next_write(&mut queues, BATCH_BYTES)));
+        assert_eq!(writes[0], [(0, vec![vec![2]]), (1, vec![vec![1]])]);
+        assert_eq!(writes[1..3], [[(0, vec![vec![3]])], [(1, vec![vec![4]])]]);
+        assert_eq!(writes[3], [(0, vec![vec![5, 6]])]);
+        assert!(queues.is_empty());
     }
 
     #[test]

@@ -26,7 +26,7 @@ use tidelog_types::{
 use tokio::task::{JoinHandle, spawn_blocking, yield_now};
 
 use super::{
-    partitioner::{BATCH_BYTES, Batch, Queues},
+    partitioner::{BATCH_BYTES, Batch, Queues, take_next_write},
     report::{IncompleteWrite, Written},
 };
 use crate::{
@@ -159,10 +159,24 @@ impl Writer {
     /// Reports the lines that were not written or are in doubt. No later lines were sent.
     pub async fn write(&mut self, mut queues: Queues) -> Result<(), IncompleteWrite> {
         self.may_be_forgotten |= has_old_record(&queues, super::now_ms());
+        while !queues.is_empty() {
+            let mut unwritten = take_next_write(&mut queues, self.allowed_bytes);
+            if let Err(failure) = self.write_together(&mut unwritten).await {
+                for (partition, later) in queues {
+                    unwritten.entry(partition).or_default().extend(later);
+                }
+                return Err(IncompleteWrite::new(failure, &unwritten));
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes to all partitions at once. After a failure, `queues` has the remaining batches.
+    async fn write_together(&mut self, queues: &mut Queues) -> Result<(), Failure> {
         let mut deadline = self.cluster.retry.start();
         while !queues.is_empty() {
             let (mut retriable, mut fatal) = (None, None);
-            for (partition, outcomes) in self.attempt(&queues).await {
+            for (partition, outcomes) in self.attempt(queues).await {
                 let queue = queues
                     .get_mut(&partition)
                     .expect("a partition with a produce result must have a queue");
@@ -177,12 +191,10 @@ impl Writer {
             }
             queues.retain(|_, queue| !queue.is_empty());
             if let Some(failure) = fatal {
-                return Err(IncompleteWrite::new(failure, &queues));
+                return Err(failure);
             }
-            if let Some(failure) = retriable
-                && let Err(failure) = self.backoff_and_refresh(deadline, failure).await
-            {
-                return Err(IncompleteWrite::new(failure, &queues));
+            if let Some(failure) = retriable {
+                self.backoff_and_refresh(deadline, failure).await?;
             }
         }
         Ok(())

@@ -152,6 +152,21 @@ fn batches_in_flight_keep_their_order_up_to_a_line_that_no_request_can_hold() {
 }
 
 #[test]
+fn no_partition_gets_a_line_after_one_that_is_too_long() {
+    let node = Node::start(Options::default());
+    succeeds(&node, &["topic", "create", "t", "--partitions", "8"], "");
+    let dir = tempfile::tempdir().expect("a folder");
+    let file = dir.path().join("f");
+    let lines: String = (1..=100).map(|key| format!("{key}:value\n")).collect();
+    fs::write(&file, format!("{lines}long:{}\n{lines}", "x".repeat(1_100_000))).expect("a file");
+    let produce = ["produce", "t", "-K", ":", file.to_str().expect("a plain path")];
+    let stderr_text = fails(&node, 1, &produce, "");
+    assert!(stderr_text.contains("line 101: the record is too large"), "{stderr_text}");
+    assert!(stderr_text.contains("lines 1 to 100 are in the topic; no other"), "{stderr_text}");
+    assert_eq!(succeeds(&node, &["consume", "t"], "").lines().count(), 100);
+}
+
+#[test]
 fn every_line_is_produced_once_although_the_node_is_killed() {
     let mut node = Node::start(Options::default().expect_torn_tails());
     succeeds(&node, &["topic", "create", "once", "-p", "2"], "");
