@@ -391,7 +391,9 @@ impl<'a> Producer<'a> {
         let file = self.args.file.as_deref().filter(|file| *file != Path::new("-"));
         let file = file.filter(|_| self.args.input != Input::Whole);
         let file = file.map(|file| file.display().to_string());
-        let written = self.writer.write(queues).await;
+        let written = self.writer.write(queues.clone()).await;
+        // The copy has shared the records, so that freeing them doesn't delay the next requests.
+        spawn_blocking(|| drop(queues));
         written.map_err(|incomplete| incomplete.explain(self.last_line, file.as_deref()))
     }
 
