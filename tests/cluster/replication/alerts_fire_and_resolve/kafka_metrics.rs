@@ -297,15 +297,22 @@ impl Scenario {
             }
         }
         self.expect_health();
-        self.expect(&[("sum(kafka_server_replicamanager_isrexpands_total{$})", 2)]);
+        // Only Tidelog's count is certain. Kafka's leader counts no expansion if the new ISR
+        // reaches it through the metadata log before the response to AlterPartition does.
+        let expansions = "sum(kafka_server_replicamanager_isrexpands_total{$})";
+        self.expect_in(&self.clusters[..1], &[(expansions, 2)]);
     }
 
-    /// Waits until each query has its value in each cluster. `$` selects the cluster.
     fn expect(&self, figures: &[(&str, u32)]) {
+        self.expect_in(&self.clusters, figures);
+    }
+
+    /// Waits until each query has its value in each of these clusters. `$` selects the cluster.
+    fn expect_in(&self, clusters: &[Product], figures: &[(&str, u32)]) {
         let deadline = Instant::now() + PROGRAM_TIMEOUT;
         loop {
             let mut differences = Vec::new();
-            for cluster in &self.clusters {
+            for cluster in clusters {
                 for (query, expected) in figures {
                     let query = query.replace('$', &cluster.matchers());
                     let samples = self.prometheus.query(&query);
