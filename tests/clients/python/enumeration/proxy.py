@@ -151,9 +151,16 @@ class Connection:
                 await self._wait_for_timeout()
                 for response in responses:
                     self._respond(response)
-            case Action.ERROR_BEFORE | Action.OVERTAKE:
-                self._rejected = request.batches if action == Action.ERROR_BEFORE else []
+            case Action.ERROR_BEFORE:
+                self._rejected = request.batches
                 self._respond_with_error(request)
+            case Action.OVERTAKE:
+                # The client gets all responses before its application aborts. A later rejection
+                # would hold up librdkafka's abort with any broker: see docs/clients.md.
+                responses = [await self._forward(it) for it, _ in list(self._queue)[1:]]
+                self._respond_with_error(request)
+                for response in responses:
+                    self._respond(response)
             case Action.ERROR_AFTER:
                 await self._forward(request)
                 self._respond_with_error(request)
